@@ -19,8 +19,9 @@ use crate::supervisor::Supervisor;
 use crate::{ClientOptions, ConnectError};
 
 /// The most bytes of responses that wait to be read: as many as HTTP/2 allows. Each stream has a limit of
-/// its own, so that watches that are not read do not stop other requests.
-pub(crate) const CONNECTION_WINDOW: u32 = i32::MAX as u32;
+/// its own, so that watches that are not read do not stop other requests. With a small window, h2 would also
+/// close the connection during a burst of tiny responses.
+const CONNECTION_WINDOW: u32 = i32::MAX as u32;
 
 /// etcd closes the connections of clients that ping much more often. Go clients have the same minimum.
 const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -105,15 +106,10 @@ impl Link {
         self.is_replaced.store(true, Ordering::Relaxed);
     }
 
-    /// Another link to the same endpoint. With `window_bytes`, its streams have that flow control window,
-    /// and may stay unread.
+    /// Another link to the same endpoint. With `window_bytes`, its streams have that flow control window.
     pub(crate) fn for_streams(&self, window_bytes: Option<usize>) -> Arc<Self> {
-        let mut settings = (*self.settings).clone();
-        if let Some(bytes) = window_bytes {
-            settings = settings
-                .initial_stream_window_size(bytes as u32)
-                .initial_connection_window_size(CONNECTION_WINDOW);
-        }
+        let window_bytes = window_bytes.map(|bytes| bytes as u32);
+        let settings = (*self.settings).clone().initial_stream_window_size(window_bytes);
         let endpoint = Arc::clone(&self.endpoint);
         Arc::new(Self {
             // A successor is for calls.
@@ -190,7 +186,7 @@ pub(crate) fn channel_settings(
         .origin(format!("{scheme}://{host}").parse().map_err(invalid)?)
         // A late response to a canceled call counts as an error, and 1,024 would end all streams.
         .http2_max_local_error_reset_streams(None)
-        .initial_connection_window_size(options.connection_window_bytes);
+        .initial_connection_window_size(CONNECTION_WINDOW);
     if options.keepalive_interval.is_zero() {
         return Ok(settings);
     }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use crate::Credentials;
 use crate::endpoint::split_scheme;
-use crate::link::CONNECTION_WINDOW;
 use crate::tls::Connector;
 
 /// A client that was given only TLS endpoints has learned only URLs without TLS.
@@ -48,9 +47,6 @@ pub struct ClientOptions {
     pub max_request_bytes: usize,
     /// Larger responses are an error.
     pub max_response_bytes: usize,
-    /// For castd's proxy. With a smaller window, a response that is not read stops all others.
-    #[doc(hidden)]
-    pub connection_window_bytes: u32,
 }
 
 /// Leaves out the token.
@@ -83,7 +79,6 @@ impl Default for ClientOptions {
             keepalive_while_idle: false,
             max_request_bytes: usize::MAX,
             max_response_bytes: usize::MAX,
-            connection_window_bytes: CONNECTION_WINDOW,
         }
     }
 }

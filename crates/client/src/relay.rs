@@ -124,7 +124,7 @@ impl Client {
     ) -> Result<(Watches, Messages), Status> {
         let open = |route: Route| async move {
             route.connect().await?;
-            // Asked first, because the answer could wait behind the unread events of this stream.
+            // Asked first, because the stream must be read from its start.
             let server = Server::of(&route, false).await;
             // The other half of the streams is for calls.
             let (own_route, permit) = route.clone().with_room(route.streams_max() / 2).await?;

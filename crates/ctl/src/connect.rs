@@ -86,9 +86,9 @@ impl Servers {
             },
             keepalive_interval: global.keepalive_time,
             keepalive_timeout: global.keepalive_timeout,
+            keepalive_while_idle: false,
             max_request_bytes: limit_or(global.max_request_bytes, REQUEST_BYTES_MAX),
             max_response_bytes: limit_or(global.max_recv_bytes, RESPONSE_BYTES_MAX),
-            ..ClientOptions::default()
         };
         let dial: Arc<dyn Dial> = match HttpsProxy::from_variables() {
             Some(proxy) if !global.ignores_https_proxy => Arc::new(proxy),

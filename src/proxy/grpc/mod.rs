@@ -55,15 +55,15 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
     options.drop_empty_values();
     options.check()?;
 
-    let mut server_options = ServerOptions {
+    let upstream = upstream_options(&options).await?;
+    let server_options = ServerOptions {
         keepalive_interval: Some(options.grpc_keepalive_interval).filter(|it| !it.is_zero()),
         keepalive_timeout: or_default_timeout(options.grpc_keepalive_timeout),
         keepalive_min_time: options.grpc_keepalive_min_time,
+        max_connections: max_proxy_connections(open_files, upstream.endpoints.len()),
         ..ServerOptions::default()
     };
-    let memory = server_options.services.memory.clone();
-    let upstream = upstream_options(&options, memory.usage().limit_bytes).await?;
-    server_options.max_connections = max_proxy_connections(open_files, upstream.endpoints.len());
+    let memory = &server_options.services.memory;
     let client = ClientBuilder::from(upstream.clone()).connect_lazy();
     let client = client.map_err(|error| failure(error.to_string()))?;
     let tls = acceptor(&options, &["h2", "http/1.1"])?;
@@ -83,7 +83,7 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
         prefix: options.resolver_prefix.clone(),
         ttl: options.resolver_ttl,
     };
-    let metrics = Arc::new(Metrics::new(&memory)?);
+    let metrics = Arc::new(Metrics::new(memory)?);
     let replies = Replies { prefix: Prefix::new(&options.namespace), log };
     let proxy = Arc::new(Proxy {
         waiting_client: client.wait_for_connection(CONNECTION_WAIT),
@@ -134,7 +134,7 @@ pub(super) async fn run(mut options: Options, open_files: Option<u64>) -> Result
 }
 
 /// Builds the options for the proxy's own connections to the members.
-async fn upstream_options(options: &Options, limit_bytes: u64) -> Result<ClientOptions, Failure> {
+async fn upstream_options(options: &Options) -> Result<ClientOptions, Failure> {
     let endpoints = options.servers.discover().await?;
     // Refuse a certificate with a common name. Members would take that name as a user name, and
     // every client of the proxy would act as that user.
@@ -153,8 +153,6 @@ async fn upstream_options(options: &Options, limit_bytes: u64) -> Result<ClientO
         // Endpoints without a scheme use TLS only if one of the settings above is given.
         is_insecure: true,
     };
-    // A call waits behind at most this many bytes of events.
-    let window_bytes = (limit_bytes / 128).clamp(1 << 20, 4 << 20);
     Ok(ClientOptions {
         tls: security.connector(&endpoints).map_err(|error| failure(error.text))?,
         endpoints,
@@ -163,7 +161,6 @@ async fn upstream_options(options: &Options, limit_bytes: u64) -> Result<ClientO
         keepalive_timeout: or_default_timeout(options.dial_keepalive_timeout),
         keepalive_while_idle: options.permit_without_stream,
         max_response_bytes: options.response_bytes_max(),
-        connection_window_bytes: window_bytes as u32,
         ..ClientOptions::default()
     })
 }

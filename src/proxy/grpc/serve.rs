@@ -224,8 +224,12 @@ impl Proxy {
             receive(&mut body, method, &self.pools.requests, self.request_bytes_max).await;
         drop(body);
         let answering = async {
-            let request = self.requests(Body::new(message)).message().await?;
+            let mut requests = self.requests(Body::new(message));
+            let request = requests.message().await?;
             let request = request.ok_or_else(|| Status::internal("Missing request message."))?;
+            if requests.message().await?.is_some() {
+                return Err(Status::internal("More than one request message."));
+            }
             self.replies.body(handler(request).await?)
         };
         answering.await.map_or_else(|status| with_go_text(status).into_http(), grpc_response)

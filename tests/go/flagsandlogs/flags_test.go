@@ -26,7 +26,7 @@ var (
 	needsService = regexp.MustCompile(`^--discovery(-srv|-endpoints)?=.`)
 	// The errors for the refusals in docs/DIFFERENCES.md.
 	intendedRefusal = regexp.MustCompile(`--proxy is not supported|must both be present|--key(-file)? need each other|` +
-		`need --cert-file|cannot parse --metrics-addr|cannot listen on : |'-1' for '--max-(send|recv)`)
+		`need --cert-file|cannot parse --metrics-addr|cannot listen on : |--experimental-leasing-prefix is not supported`)
 )
 
 // valuesFor returns ordinary values for a flag, and values at and around the limits of its type.

@@ -42,3 +42,21 @@ func TestProxyOutlivesTheBatchesThatEtcdSendsForThawedWatchers(t *testing.T) {
 	}
 	read().wait(t)
 }
+
+// etcd gives each response its own HTTP/2 frame, and h2 closes a connection with too many unread frames for its window.
+func TestBurstOfTinyResponsesKeepsTheConnectionToEtcd(t *testing.T) {
+	f, s, ctx := fleet{300, 100, 10, "overlapping"}, startWithin(t, "proxy of etcd", 128<<20), harness.Context(t, limit)
+	var readers group
+	for client := range f.clients {
+		receive := f.watcher(t, ctx, s.Server, client, 0)
+		readers.run(func() error { return receive(f.versions) })
+	}
+	writer := s.voter.SingleClient(t)
+	s.Pause(t)
+	for version := 1; version <= f.versions; version++ {
+		put(t, writer, f.key(0), f.value(version))
+	}
+	s.Resume(t)
+	readers.wait(t)
+	harness.Equal(t, "streams", s.voter.Metric(t, watchStreams), 1)
+}

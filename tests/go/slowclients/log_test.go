@@ -9,6 +9,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
+const watchStreams = `grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}`
+
 // A client that waits for a core looks frozen, and may be closed. It then resumes its watch.
 func TestProxyOutlivesAFloodOfLargeEventsForAFullFleet(t *testing.T) {
 	f, s := fleet{2350, harness.ShortOrFull(3, 12), 200_000, "shared"}, startWithin(t, "proxy", 128<<20)
@@ -42,7 +44,6 @@ func TestProxyOutlivesAFloodOfLargeEventsForAFullFleet(t *testing.T) {
 func TestProxyPassesARevisionOfUpToAThirdOfItsMemory(t *testing.T) {
 	const memoryBytes, valueBytes = 64 << 20, 100_000
 	const keys = memoryBytes / 3 * 98 / 100 / valueBytes
-	const streams = `grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}`
 	for _, kind := range []string{"proxy", "proxy of etcd"} {
 		t.Run(kind, func(t *testing.T) {
 			s, ctx := startWithin(t, kind, memoryBytes), harness.Context(t, limit)
@@ -58,13 +59,13 @@ func TestProxyPassesARevisionOfUpToAThirdOfItsMemory(t *testing.T) {
 			}
 			sibling := watch(t, c, "sibling")
 			harness.Equal(t, "events", len(deleteAll(keys).Events), keys)
-			before := s.voter.Metric(t, streams)
+			before := s.voter.Metric(t, watchStreams)
 			refusal := deleteAll(2 * keys)
 			harness.Equal(t, "the watch has ended with an error", refusal.Canceled && refusal.Err() != nil, true)
 			s.WaitForLog(t, "its revision does not fit into the proxy")
 			put(t, writer, "sibling", "v")
 			harness.Equal(t, "events of another watch", len((<-sibling).Events), 1)
-			if fetches := s.voter.Metric(t, streams) - before; fetches > 2 {
+			if fetches := s.voter.Metric(t, watchStreams) - before; fetches > 2 {
 				t.Errorf("the revision was fetched %v times", fetches)
 			}
 		})
