@@ -283,8 +283,13 @@ func TestCreatedHeaderNamesNewestRevisionWithoutEvent(t *testing.T) {
 				if events := h.of(w.req); isCastd && len(events) > 0 {
 					want = events[0].Kv.ModRevision - 1
 				}
-				if w.from != want {
-					t.Fatalf("%v: the header names revision %d, want %d", w.req, w.from, want)
+				oldest := want
+				// A proxy does not wait while it still fetches the events of an earlier watch.
+				if f.server.IsProxiedCastd() && len(h.of(watches[0].req)) > 0 {
+					oldest = w.req.StartRevision - 1
+				}
+				if w.from < oldest || w.from > want {
+					t.Fatalf("%v: the header names revision %d, want %d to %d", w.req, w.from, oldest, want)
 				}
 				o.wait("the watch has its events", func() error { return o.compare(w, h) })
 			}
