@@ -92,7 +92,7 @@ impl ProxyPools {
         self.windows_bytes.load(Relaxed) as usize
     }
 
-    /// The size of the largest revision, and of the largest response in a namespace.
+    /// The most bytes that the events of one revision may have. With `--namespace`, it limits responses too.
     pub(crate) fn message_bytes_max(&self) -> usize {
         self.message_bytes_max.load(Relaxed) as usize
     }

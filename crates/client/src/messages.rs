@@ -128,7 +128,7 @@ impl Messages {
         }
     }
 
-    /// Receives up to `bytes_max` of the next message, and keeps them.
+    /// Buffers the first `bytes_max` bytes of the next message, for [`Self::start`].
     pub async fn receive_start(&mut self, bytes_max: usize) -> Result<(), Status> {
         let wanted_bytes = self.size_bytes().await?.ok_or_else(truncated)?.min(bytes_max);
         self.message.reserve_exact(wanted_bytes.saturating_sub(self.message.len()));

@@ -15,6 +15,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 pub use crate::codec::SmallCodec;
+use crate::link::Link;
 pub use crate::messages::Messages;
 use crate::progress::Server;
 use crate::route::{Metadata, Route};
@@ -44,6 +45,12 @@ pub enum Undecoded {
 /// Identifies the connection of calls to one endpoint, for as long as it is in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkId(usize);
+
+impl LinkId {
+    fn of(link: &Arc<Link>) -> Self {
+        Self(Arc::as_ptr(link).addr())
+    }
+}
 
 /// The requests of a watch stream, and what is known about its member.
 #[derive(Debug)]
@@ -112,7 +119,7 @@ impl Client {
     /// The connection that the next call will use.
     #[doc(hidden)]
     pub fn link_id(&self) -> LinkId {
-        LinkId(Arc::as_ptr(&self.balancer().current().link()).addr())
+        LinkId::of(&self.balancer().current().link())
     }
 
     /// Opens a watch stream, whose responses must be read at once. It needs `first_requests`, because
@@ -170,7 +177,7 @@ impl Watches {
 
     /// The connection of calls at the time when the stream was opened.
     pub fn link_id(&self) -> LinkId {
-        LinkId(Arc::as_ptr(&self.route.link).addr())
+        LinkId::of(&self.route.link)
     }
 
     /// Resolves when the member has no leader, and another member has one. A stream that requires a

@@ -28,7 +28,7 @@ const WINDOW_BYTES_MAX: usize = 2 << 20;
 /// tens of thousands of streams together stay within the budget.
 const WINDOW_DIVISOR: usize = 8;
 
-/// A connection closes after it has had no stream for once to twice this time.
+/// A connection is checked this often, and closes if no stream has used it since the last check.
 const IDLE_TIME: Duration = Duration::from_secs(4);
 
 /// The further connections that belong to one link.
@@ -45,7 +45,7 @@ pub(crate) struct Streams {
     was_used: Arc<AtomicBool>,
 }
 
-/// The place of one stream on a connection.
+/// Counts one stream against its connection's limit of streams, until it is dropped.
 #[derive(Debug)]
 pub struct StreamPermit {
     link: Arc<Link>,

@@ -131,8 +131,8 @@ impl Batch {
             .fold(0, |sum, (piece, part)| crc32c::crc32c_append(sum, &piece.bytes[part]))
     }
 
-    /// The start of `range`, up to the end of its piece, for a connection to keep. The piece counts once,
-    /// however many connections have it. `None` if there is no room for it.
+    /// Lends a connection the first bytes of `range`, as far as they lie in one piece. That piece counts in
+    /// `unsent` once, however many connections hold it. `None` if `unsent` has no room.
     pub(super) fn share(&self, range: Range<usize>, unsent: &UnsentBytes) -> Option<Bytes> {
         let (piece, part) = self.parts(range).next()?;
         let mut counted = piece.unsent.lock();

@@ -112,8 +112,9 @@ struct Task {
     by_watch_id: HashMap<i64, Weak<Topic>>,
     /// The member answers these in their order.
     creations: VecDeque<Creation>,
-    /// The sessions that wait for the progress request that is under way, and for the next one.
+    /// The client streams that wait for the answer to the progress request that was sent.
     askers: Vec<oneshot::Sender<Answer>>,
+    /// These asked after it was sent, so they need the answer to the next one.
     later_askers: Vec<oneshot::Sender<Answer>>,
     ask_again_at: Option<Instant>,
     informs: bool,

@@ -88,8 +88,8 @@ impl Log {
 
     /// Makes room for `size_bytes` of one stream, which has `own_bytes` of them already.
     ///
-    /// Arriving responses together get half of the log, so that its events stay until they are read. Beyond
-    /// that, a stream gets its `promised_bytes`, or all room if it is the only stream.
+    /// Responses that are being received may together take half of the log, so that they do not push out
+    /// unread events. A stream may exceed that half with up to `promised_bytes`, or if no other is receiving.
     pub(super) fn try_make_room(
         &self,
         size_bytes: usize,

@@ -92,7 +92,7 @@ impl Reader {
             unfinished.or_else(|| number_at(self.messages.start(), &EVENT_REVISION)).unwrap_or(0);
         self.messages.skip().await?;
         self.is_skipping = fields.fragment;
-        // The header of castd's fragment names the revision before its events.
+        // In a fragment from castd, the header's revision can be lower than that of the first event.
         let end = fields.header.unwrap_or_default().revision.max(first) + 1;
         Ok((fields, Received::Skipped { revisions: first..end, size_bytes }))
     }

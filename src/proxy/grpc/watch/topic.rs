@@ -16,7 +16,7 @@ use super::live::{Command, LiveStream};
 
 /// Lives for as long as it has cursors.
 pub(super) struct Topic {
-    /// Without the fields that may differ between its watchers.
+    /// The create request, without the start revision and the watch id, which differ between watchers.
     pub(super) request: Arc<WatchCreateRequest>,
     pub(super) stream: Arc<LiveStream>,
     history: Mutex<History>,
@@ -98,7 +98,7 @@ impl Cursor {
         Self { topic, key }
     }
 
-    /// As [`History::seek`]. In a gap, it asks the member.
+    /// As [`History::seek`]. If the log lacks the revision, this starts to fetch it from a member.
     pub(super) fn seek(&self, revision: i64) -> (i64, Step) {
         let (revision, step) = self.topic.history().seek(self.key, revision);
         if let Step::Gap = step {
