@@ -67,7 +67,7 @@ pub(crate) use migration::{has_etcd_data, log_program_to_start};
 pub(crate) use owner::AsOwner;
 pub use peers::PeerError;
 pub(crate) use probe::{probe, probe_container, probe_without_member};
-pub(crate) use process::{StopReason, run};
+pub(crate) use process::{Signals, StopReason, run};
 pub use tls::TlsError;
 
 pub use crate::server::ServeError;

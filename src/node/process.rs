@@ -29,7 +29,7 @@ pub enum StopReason {
 /// When the member cannot start, or has to stop because it cannot rely on its data. [`RunError`]
 /// lists the causes.
 pub async fn run(config: Config) -> Result<StopReason, RunError> {
-    let mut signals = Signals::listen()?;
+    let mut signals = Signals::listen().map_err(RunError::system("listen for signals"))?;
     let startup = Startup::begin().map_err(StartError::Thread)?;
     raise_open_files_limit();
     let launch = Launch { startup, owns_process: true, ..Launch::default() };
@@ -63,7 +63,7 @@ async fn supervise(member: &Member) -> Result<Ending, RunError> {
     member.ending().await
 }
 
-struct Signals {
+pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
     /// Handlers for SIGUSR1, SIGUSR2 and SIGALRM, which would otherwise end the process. As in
@@ -72,21 +72,20 @@ struct Signals {
 }
 
 impl Signals {
-    fn listen() -> Result<Self, RunError> {
-        let listen = |kind| signal(kind).map_err(RunError::system("listen for signals"));
+    pub(crate) fn listen() -> std::io::Result<Self> {
         Ok(Self {
-            terminate: listen(SignalKind::terminate())?,
-            interrupt: listen(SignalKind::interrupt())?,
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
             _ignored: [
-                listen(SignalKind::user_defined1())?,
-                listen(SignalKind::user_defined2())?,
-                listen(SignalKind::alarm())?,
+                signal(SignalKind::user_defined1())?,
+                signal(SignalKind::user_defined2())?,
+                signal(SignalKind::alarm())?,
             ],
         })
     }
 
     /// Waits for SIGTERM or SIGINT, and returns the signal's number.
-    async fn next(&mut self) -> i32 {
+    pub(crate) async fn next(&mut self) -> i32 {
         tokio::select! {
             _ = self.terminate.recv() => SignalKind::terminate().as_raw_value(),
             _ = self.interrupt.recv() => SignalKind::interrupt().as_raw_value(),

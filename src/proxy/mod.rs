@@ -15,6 +15,7 @@ use castd_common::errln;
 use castd_common::logging::{self, Level, LogConfig};
 use clap::{Args, Parser, Subcommand};
 
+use crate::node::Signals;
 use crate::server::bind_tcp;
 
 /// Whether the command line's first argument names a proxy.
@@ -170,15 +171,6 @@ fn bind_first(addresses: &[SocketAddr]) -> io::Result<TcpListener> {
 
 /// Waits for SIGINT or SIGTERM.
 async fn termination() -> io::Result<()> {
-    use tokio::signal::unix::SignalKind;
-
-    use castd_common::signals::signal;
-
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    tokio::select! {
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-    }
+    Signals::listen()?.next().await;
     Ok(())
 }

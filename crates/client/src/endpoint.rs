@@ -216,7 +216,7 @@ impl Endpoint {
 
     /// Refuses new connections with this error, until the back-off has passed.
     pub(crate) fn fail(&self, error: &io::Error) -> ConnectError {
-        tracing::debug!(endpoint = %self.address, %error, "cannot connect");
+        tracing::info!(endpoint = %self.address, %error, "cannot connect");
         let error = ConnectError {
             endpoint: self.address.to_string(),
             reason: error.to_string(),

@@ -40,6 +40,10 @@ impl Server {
             .unwrap_or(Self { is_trusted: is_castd, is_proxy: false })
     }
 
+    pub(crate) fn is_proxy(self) -> bool {
+        self.is_proxy
+    }
+
     pub(crate) fn answers_progress(self) -> bool {
         self.is_trusted && !self.is_proxy
     }

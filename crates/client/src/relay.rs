@@ -4,12 +4,13 @@
 //! A response that waits for a slow client is *piped*, on a connection with small windows.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use castd_proto::RESUMABLE_CREATED_KEY;
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{WatchCancelRequest, WatchProgressRequest, WatchRequest};
 use futures_util::{StreamExt, stream};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -20,13 +21,27 @@ pub use crate::messages::Messages;
 use crate::progress::Server;
 use crate::route::{Metadata, Route};
 use crate::rpc::CallKind;
-use crate::status::{has_no_leader, is_quarantined};
+use crate::status::{has_no_leader, is_quarantined, is_token_rejected};
 pub use crate::stream_links::StreamPermit;
 use crate::supervisor::Supervisor;
 use crate::{Client, Rpc, is_connection_lost, watch_stream};
 
 /// A response up to this size is read without asking for memory.
 pub const SMALL_BYTES_MAX: usize = 16 << 10;
+
+/// How long a piped call waits for its connection, before it may use the connection of calls.
+const CONNECTION_PATIENCE: Duration = Duration::from_secs(1);
+
+/// What a watch stream carries. This decides its connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// New events, on the connection of calls.
+    Live,
+    /// Old events. Only a few such streams use the connection of calls.
+    CatchUp,
+    /// Old events for a token that is valid only on the connection of calls.
+    CatchUpBesideCalls,
+}
 
 /// A response that is not decoded.
 #[derive(Debug)]
@@ -40,6 +55,25 @@ pub enum Undecoded {
         /// The call.
         messages: Box<Messages>,
     },
+}
+
+impl Undecoded {
+    async fn receive<R: Rpc>(
+        message: &R,
+        route: &Route,
+        permit: Option<StreamPermit>,
+    ) -> Result<Self, Status> {
+        let opened = Messages::open(route, R::PATH, stream::iter([message.clone()])).await;
+        let (_, mut messages) = opened.map_err(|status| route.explain(status))?;
+        let size_bytes = messages.allowed_size_bytes().await?;
+        let size_bytes = size_bytes.ok_or_else(|| Status::internal("Missing response message."))?;
+        if size_bytes <= SMALL_BYTES_MAX {
+            return messages.take_last().await.map(Self::Small);
+        }
+        messages.receive_start(SMALL_BYTES_MAX).await?;
+        messages.permit = permit;
+        Ok(Self::Large { size_bytes, messages: Box::new(messages) })
+    }
 }
 
 /// Identifies the connection of calls to one endpoint, for as long as it is in use.
@@ -60,6 +94,10 @@ pub struct Watches {
     route: Route,
     requests: mpsc::UnboundedSender<RequestUnion>,
     supervisor: Option<Arc<Supervisor>>,
+    /// Each create request takes a permit, unless this semaphore is closed.
+    creations: Arc<Semaphore>,
+    /// The stream is on a further connection, which a balancer may have led to another member.
+    pub is_apart: bool,
     /// A watch has no event up to the revision of its `created` response.
     pub is_created_resumable: bool,
     /// The member answers a progress request, and only after all earlier events.
@@ -76,24 +114,19 @@ impl Client {
         windows_bytes: Option<usize>,
     ) -> Result<Undecoded, Status> {
         let send = |route: Route| async move {
-            let (route, permit) = match windows_bytes {
-                Some(_) => {
-                    let (route, permit) = route.apart(windows_bytes).await?;
-                    (route, Some(permit))
-                }
-                None => (route, None),
-            };
-            let opened = Messages::open(&route, R::PATH, stream::iter([message.clone()])).await;
-            let (_, mut messages) = opened.map_err(|status| route.explain(status))?;
-            let size_bytes = messages.allowed_size_bytes().await?;
-            let size_bytes =
-                size_bytes.ok_or_else(|| Status::internal("Missing response message."))?;
-            if size_bytes <= SMALL_BYTES_MAX {
-                return messages.take_last().await.map(Undecoded::Small);
+            if windows_bytes.is_none() {
+                return Undecoded::receive(message, &route, None).await;
             }
-            messages.receive_start(SMALL_BYTES_MAX).await?;
-            messages.permit = permit;
-            Ok(Undecoded::Large { size_bytes, messages: Box::new(messages) })
+            let choosing = route.clone().for_heavy_stream(windows_bytes, CONNECTION_PATIENCE);
+            let (own_route, permit) = Box::pin(choosing).await?;
+            match Box::pin(Undecoded::receive(message, &own_route, Some(permit))).await {
+                // Behind a balancer, a token stays valid only at the member that gets the calls.
+                Err(status) if is_token_rejected(&status) => {
+                    let (route, permit) = Box::pin(route.beside_calls()).await?;
+                    Box::pin(Undecoded::receive(message, &route, Some(permit))).await
+                }
+                received => received,
+            }
         };
         let kind = message.kind();
         self.repeat(kind, || self.send_once(kind, self.needs_leader, message.encoded_len(), send))
@@ -112,7 +145,7 @@ impl Client {
             return Ok((channel, None));
         }
         let route = self.balancer().current().route(Metadata::default());
-        let (route, permit) = route.apart(windows_bytes).await?;
+        let (route, permit) = route.for_heavy_stream(windows_bytes, CONNECTION_PATIENCE).await?;
         Ok((route.link.channel.clone(), Some(permit)))
     }
 
@@ -128,23 +161,36 @@ impl Client {
     pub async fn open_watches(
         &self,
         first_requests: &[RequestUnion],
+        purpose: Purpose,
     ) -> Result<(Watches, Messages), Status> {
         let open = |route: Route| async move {
             route.connect().await?;
             // Asked first, because the stream must be read from its start.
             let server = Server::of(&route, false).await;
-            // The other half of the streams is for calls.
-            let (own_route, permit) = route.clone().with_room(route.streams_max() / 2).await?;
+            let (own_route, permit) = match purpose {
+                // The other half of the streams is for calls.
+                Purpose::Live => route.clone().with_room(route.streams_max() / 2).await?,
+                Purpose::CatchUp => route.clone().for_heavy_stream(None, Duration::ZERO).await?,
+                Purpose::CatchUpBesideCalls => route.clone().beside_calls().await?,
+            };
+            let creations = Arc::new(Semaphore::new(1));
+            let turns = Arc::clone(&creations);
             #[expect(clippy::disallowed_methods, reason = "each watch has one request at a time")]
             let (sender, later_requests) = mpsc::unbounded_channel();
             let requests = stream::iter(first_requests.to_vec())
                 .chain(UnboundedReceiverStream::new(later_requests))
-                .map(|request| WatchRequest { request_union: Some(request) });
+                .then(move |request| wait_for_turn(request, Arc::clone(&turns)));
             let (headers, mut messages) =
                 Messages::open(&own_route, watch_stream::PATH, requests.boxed()).await?;
             messages.permit = Some(permit);
             let is_castd = headers.contains_key(RESUMABLE_CREATED_KEY);
+            // Only etcd's proxy answers create requests in another order, so it gets one at a time.
+            if is_castd || !server.is_proxy() {
+                creations.close();
+            }
             let watches = Watches {
+                creations,
+                is_apart: !Arc::ptr_eq(&own_route.link, &route.link),
                 client: self.clone(),
                 route,
                 requests: sender,
@@ -159,7 +205,19 @@ impl Client {
     }
 }
 
+async fn wait_for_turn(request: RequestUnion, creations: Arc<Semaphore>) -> WatchRequest {
+    if let RequestUnion::CreateRequest(_) = request {
+        let _ = creations.acquire().await.map(SemaphorePermit::forget);
+    }
+    WatchRequest { request_union: Some(request) }
+}
+
 impl Watches {
+    /// Must be called for each `created` response. These then arrive in the order of their requests.
+    pub fn end_creation(&self) {
+        self.creations.add_permits(1);
+    }
+
     /// Queues a request. It is lost if the stream has ended.
     pub fn send(&self, request: RequestUnion) {
         let _ = self.requests.send(request);

@@ -1,11 +1,13 @@
 //! The further connections to an endpoint: for the watches that the connection of calls has no room
-//! for, and for the proxy's piped calls. Each closes when it is idle, before a firewall forgets it.
+//! for, and for the proxy's *heavy* streams, which are its piped calls and its catch-ups. Each closes when
+//! it is idle, before a firewall forgets it.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 use tonic::Status;
 
@@ -22,6 +24,10 @@ const ASSUMED_STREAMS_MAX: usize = 64;
 /// The streams that a connection keeps free for probes, if the server limits its streams.
 const PROBE_STREAMS: usize = 2;
 
+/// The most heavy streams on the connection of calls. A member sends one frame of each stream in turn,
+/// so on a narrow link each heavy stream delays the renewals of leases.
+const HEAVY_STREAMS_MAX: usize = 4;
+
 const WINDOW_BYTES_MIN: usize = 16 << 10;
 const WINDOW_BYTES_MAX: usize = 2 << 20;
 /// With the n-th stream, windows get the budget divided by n and by this number. So the windows of
@@ -32,10 +38,19 @@ const WINDOW_DIVISOR: usize = 8;
 const IDLE_TIME: Duration = Duration::from_secs(4);
 
 /// The further connections that belong to one link.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct StreamLinks {
     watches: Mutex<Vec<Weak<Link>>>,
     piped: Mutex<Vec<Weak<Link>>>,
+    /// The places for heavy streams on the link itself.
+    heavy: Arc<Semaphore>,
+}
+
+impl Default for StreamLinks {
+    fn default() -> Self {
+        let heavy = Arc::new(Semaphore::new(HEAVY_STREAMS_MAX));
+        Self { watches: Mutex::default(), piped: Mutex::default(), heavy }
+    }
 }
 
 /// Counts the long streams of one connection.
@@ -50,6 +65,7 @@ pub(crate) struct Streams {
 pub struct StreamPermit {
     link: Arc<Link>,
     was_used: Arc<AtomicBool>,
+    heavy: Option<OwnedSemaphorePermit>,
 }
 
 impl StreamPermit {
@@ -57,7 +73,7 @@ impl StreamPermit {
     fn try_new(link: &Arc<Link>, streams_max: usize) -> Option<Self> {
         let was_used = Arc::clone(&link.streams.was_used);
         let has_room = Arc::strong_count(&was_used) - 1 <= streams_max;
-        has_room.then(|| Self { link: Arc::clone(link), was_used })
+        has_room.then(|| Self { link: Arc::clone(link), was_used, heavy: None })
     }
 }
 
@@ -95,6 +111,39 @@ impl Route {
         }
     }
 
+    /// This route, once it has a place for a heavy stream.
+    pub(crate) async fn beside_calls(self) -> Result<(Self, StreamPermit), Status> {
+        let heavy = Arc::clone(&self.link.stream_links.heavy).acquire_owned().await.ok();
+        let (route, mut permit) = self.clone().with_room(self.streams_max() / 2).await?;
+        permit.heavy = heavy;
+        Ok((route, permit))
+    }
+
+    /// A further connection for a heavy stream. If none is open after `patience`, a place on this route
+    /// will do too: a member at its limit of connections accepts no other.
+    pub(crate) async fn for_heavy_stream(
+        self,
+        windows_bytes: Option<usize>,
+        patience: Duration,
+    ) -> Result<(Self, StreamPermit), Status> {
+        self.connect().await?;
+        let beside_calls = async {
+            if !patience.is_zero() {
+                sleep(patience).await;
+            }
+            self.clone().beside_calls().await
+        };
+        let further = async {
+            let (route, permit) = self.clone().apart(windows_bytes).await?;
+            Box::pin(route.connect()).await.map(|()| (route, permit))
+        };
+        tokio::select! {
+            biased;
+            found = beside_calls => found,
+            Ok(found) = further => Ok(found),
+        }
+    }
+
     /// A route on the first further connection that has room. With `windows_bytes`, the windows of all
     /// such streams share that memory.
     pub(crate) async fn apart(
@@ -102,7 +151,7 @@ impl Route {
         windows_bytes: Option<usize>,
     ) -> Result<(Self, StreamPermit), Status> {
         self.connect().await?;
-        let StreamLinks { watches, piped } = &self.link.stream_links;
+        let StreamLinks { watches, piped, .. } = &self.link.stream_links;
         let mut links = if windows_bytes.is_some() { piped.lock() } else { watches.lock() };
         let allowed = self.streams_max().saturating_sub(PROBE_STREAMS).clamp(1, STREAMS_MAX);
         let mut capacity = FIRST_STREAMS.min(allowed);

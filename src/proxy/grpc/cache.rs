@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use castd_actors::framework::{Held, Pool};
+use castd_actors::mvcc::KeyRange;
 use castd_client::relay::SMALL_BYTES_MAX;
 use castd_proto::etcdserverpb::RangeRequest;
 use prost::Message;
@@ -16,9 +17,6 @@ const RESPONSES_MAX: usize = 2048;
 
 /// The cache is emptied this often. So a cached read is at most this much older than a read at a member.
 const CACHE_TIME: Duration = Duration::from_secs(1);
-
-/// The key and the `range_end` of a request.
-pub(super) type KeyRange = (Bytes, Bytes);
 
 /// A caller and its encoded request.
 pub(super) type CacheKey = (Caller, Vec<u8>);
@@ -67,7 +65,7 @@ impl ReadCache {
     pub(super) fn insert(
         &mut self,
         key: CacheKey,
-        request: RangeRequest,
+        request: &RangeRequest,
         response: &Bytes,
         read_in: Generation,
     ) {
@@ -77,7 +75,7 @@ impl ReadCache {
             && has_room
             && let Some(_memory) = self.pool.try_take(size_bytes as u64)
         {
-            let range = (request.key, request.range_end);
+            let range = KeyRange::new(&request.key, &request.range_end);
             self.responses.insert(key, Cached { range, response: response.clone(), _memory });
         }
     }
@@ -88,35 +86,6 @@ impl ReadCache {
             return;
         }
         self.generation.0 += 1;
-        self.responses
-            .retain(|_, cached| !ranges.iter().any(|range| overlap(&cached.range, range)));
+        self.responses.retain(|_, cached| !ranges.iter().any(|range| cached.range.overlaps(range)));
     }
-}
-
-fn overlap(one: &KeyRange, other: &KeyRange) -> bool {
-    // Whether a range includes the key `start` or a later key.
-    let reaches = |(key, end): &KeyRange, start: &Bytes| match &end[..] {
-        b"" => key >= start,
-        b"\0" => true,
-        end => end > &start[..],
-    };
-    reaches(one, &other.0) && reaches(other, &one.0)
-}
-
-#[cfg(test)]
-#[test]
-fn ranges_overlap_if_they_share_a_key() {
-    let range = |key: &'static str, end: &'static str| (Bytes::from(key), Bytes::from(end));
-    let overlaps = |a: (Bytes, Bytes), b: (Bytes, Bytes)| {
-        let a_overlaps_b = overlap(&a, &b);
-        let b_overlaps_a = overlap(&b, &a);
-        assert_eq!(a_overlaps_b, b_overlaps_a);
-        a_overlaps_b
-    };
-    assert!(overlaps(range("a", ""), range("a", "")));
-    assert!(!overlaps(range("a", ""), range("b", "")));
-    assert!(overlaps(range("a", "c"), range("b", "")));
-    assert!(!overlaps(range("a", "c"), range("c", "")));
-    assert!(overlaps(range("a", "\0"), range("z", "")));
-    assert!(!overlaps(range("b", "\0"), range("a", "")));
 }

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use bytes::Bytes;
 use castd_actors::Error;
+use castd_actors::mvcc::KeyRange;
 use castd_client::Rpc;
 use castd_proto::etcdserverpb::request_op::Request as Op;
 use castd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
@@ -11,7 +11,6 @@ use prost::Message;
 use tonic::Status;
 
 use super::Proxy;
-use super::cache::KeyRange;
 use super::caller::Caller;
 use super::replies::{Call, Reply};
 use super::wire::Shape;
@@ -61,7 +60,7 @@ impl Proxy {
         self.metrics.cache_misses.inc();
         let reply = self.read(caller, request).await?;
         if let Reply::Whole(response) = &reply {
-            self.cache.lock().insert(key, request.clone(), response, generation);
+            self.cache.lock().insert(key, request, response, generation);
         }
         Ok(reply)
     }
@@ -80,7 +79,7 @@ impl Proxy {
         require_key(&request.key)?;
         self.replies.prefix.namespace.add(&mut request.key);
         let call = Call { shape: Shape::Put, is_write: true, is_piped: request.prev_kv };
-        self.write(caller, &request, call, &[(request.key.clone(), Bytes::new())]).await
+        self.write(caller, &request, call, &[KeyRange::Single(request.key.clone())]).await
     }
 
     pub(super) async fn delete_range(
@@ -91,8 +90,7 @@ impl Proxy {
         require_key(&request.key)?;
         self.replies.prefix.namespace.add_to_range(&mut request.key, &mut request.range_end);
         let call = Call { shape: Shape::DeleteRange, is_write: true, is_piped: request.prev_kv };
-        self.write(caller, &request, call, &[(request.key.clone(), request.range_end.clone())])
-            .await
+        self.write(caller, &request, call, &[KeyRange::new(&request.key, &request.range_end)]).await
     }
 
     pub(super) async fn txn(
@@ -111,7 +109,7 @@ impl Proxy {
         }
         let mut call = Call { shape: Shape::Txn, is_write: false, is_piped: false };
         // A comparison may fail because its client has read an old value from the cache.
-        let compared = request.compare.iter().map(|it| (it.key.clone(), it.range_end.clone()));
+        let compared = request.compare.iter().map(|it| KeyRange::new(&it.key, &it.range_end));
         let mut stale_ranges = compared.collect();
         inspect_operations(&request, &mut call, &mut stale_ranges);
         Ok(self.record_order(self.write(caller, &request, call, &stale_ranges).await?))
@@ -139,12 +137,12 @@ fn inspect_operations(txn: &TxnRequest, call: &mut Call, written: &mut Vec<KeyRa
             Some(Op::RequestPut(put)) => {
                 call.is_write = true;
                 call.is_piped |= put.prev_kv;
-                written.push((put.key.clone(), Bytes::new()));
+                written.push(KeyRange::Single(put.key.clone()));
             }
             Some(Op::RequestDeleteRange(delete)) => {
                 call.is_write = true;
                 call.is_piped |= delete.prev_kv;
-                written.push((delete.key.clone(), delete.range_end.clone()));
+                written.push(KeyRange::new(&delete.key, &delete.range_end));
             }
             Some(Op::RequestTxn(nested)) => inspect_operations(nested, call, written),
             None => {}

@@ -141,8 +141,8 @@ async fn upstream_options(options: &Options) -> Result<ClientOptions, Failure> {
     if let Some(path) = &options.cert {
         let certificate = Certificate::load(path)?;
         if !certificate.common_name.is_empty() {
-            let name = certificate.common_name;
-            return Err(failure(format!("cert has non empty Common Name ({name})")));
+            let text = format!("cert has non empty Common Name ({})", certificate.common_name);
+            return Err(failure(format!("{text}: {}", path.display())));
         }
     }
     let security = Security {

@@ -1,7 +1,7 @@
 //! Passes the bytes of a response to a client's connection.
 //!
-//! What a connection has got cannot be taken back, and counts as [`UnsentBytes`]. While these have no
-//! room, a stream gets one small chunk at a time.
+//! What a connection has got cannot be taken back, and counts as [`UnsentBytes`]. While that pool is
+//! full, a stream gets one small chunk at a time.
 
 use bytes::Bytes;
 use castd_actors::unsent::{COUNTED_BYTES_MIN, UnsentBytes};
@@ -20,7 +20,7 @@ const CHUNKS_MAX: usize = 2;
 
 /// What is ready at the same time is sent together, in chunks of about this size.
 const CHUNK_BYTES: usize = 32 << 10;
-/// The same while there is no room for unsent bytes.
+/// The size of a chunk while there is no room for unsent bytes.
 const SCARCE_CHUNK_BYTES: usize = 2 << 10;
 
 pub(super) struct Outgoing {

@@ -1,18 +1,22 @@
 //! The proxy's HTTP pages: health checks, the metrics of the proxy and of the cluster, and CPU
 //! profiles.
 
+use std::time::Duration;
+
 use castd_common::fetch::fetch;
 use castd_proto::etcdserverpb::RangeRequest;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use prometheus::TextEncoder;
-use tonic::Code;
+use tokio::time::timeout;
 use tonic::body::Body;
+use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use super::Proxy;
 use crate::api::http::{metrics_page, not_found};
 
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
 /// Serves a request that is not a gRPC call, choosing the page by its path.
@@ -47,7 +51,8 @@ async fn health(proxy: &Proxy) -> Response<Body> {
     // The read has no credentials, so a cluster with authentication refuses it with one of these
     // codes. That still shows that the read has reached the cluster.
     let auth_errors = [Code::PermissionDenied, Code::InvalidArgument];
-    match proxy.in_namespace(&proxy.client).call(read).await {
+    let answer = timeout(HEALTH_TIMEOUT, proxy.in_namespace(&proxy.client).call(read)).await;
+    match answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("context deadline exceeded"))) {
         Err(status) if !auth_errors.contains(&status.code()) => {
             let reason = serde_json::Value::from(format!("GET ERROR:{}", status.message()));
             let text = format!(r#"{{"health":"false","reason":{reason}}}"#);

@@ -1,4 +1,4 @@
-//! Sends the calls whose responses may be large, and passes these on without decoding them.
+//! Sends the calls whose responses may be large, and passes the responses on undecoded.
 //!
 //! A call that may return many values is *piped*: its response waits at the member until the client
 //! reads it. Only a namespace needs the whole response in memory.

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use castd_actors::framework::Held;
-use castd_client::relay::is_temporary;
+use castd_client::relay::{Purpose, is_temporary};
 use castd_common::go::too_large;
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
@@ -91,7 +91,8 @@ impl CatchUp {
         let request = (*self.needing_topic()?.request).clone();
         let create = WatchCreateRequest { start_revision: self.next(), ..request };
         let requests = [RequestUnion::CreateRequest(create)];
-        let (watches, messages) = match stream.client.open_watches(&requests).await {
+        let purpose = *stream.catch_up_purpose.lock();
+        let (watches, messages) = match stream.client.open_watches(&requests, purpose).await {
             Ok(opened) => opened,
             Err(status) => return Some(status),
         };
@@ -111,7 +112,12 @@ impl CatchUp {
             let revision = fields.header.unwrap_or_default().revision;
             match events {
                 Received::Nothing if fields.canceled => {
-                    self.insert_end(End::of(fields));
+                    match End::of(fields) {
+                        End::Failed(_) if watches.is_apart && purpose == Purpose::CatchUp => {
+                            *stream.catch_up_purpose.lock() = Purpose::CatchUpBesideCalls;
+                        }
+                        end => self.insert_end(end),
+                    }
                     return None;
                 }
                 Received::Nothing if fields.created && !watches.is_created_resumable => {}

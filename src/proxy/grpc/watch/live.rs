@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use castd_client::Client;
-use castd_client::relay::{LinkId, Messages, Watches, is_temporary};
+use castd_client::relay::{LinkId, Messages, Purpose, Watches, is_temporary};
 use castd_proto::etcdserverpb::watch_create_request::FilterType;
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
@@ -42,6 +42,7 @@ type Inbox = mpsc::UnboundedReceiver<Command>;
 pub(crate) struct LiveStream {
     pub(super) hub: Arc<WatchHub>,
     pub(super) client: Client,
+    pub(super) catch_up_purpose: Mutex<Purpose>,
     commands: mpsc::UnboundedSender<Command>,
     seen: Arc<Mutex<Seen>>,
 }
@@ -50,6 +51,7 @@ pub(crate) struct LiveStream {
 struct Seen {
     link: Option<LinkId>,
     header: ResponseHeader,
+    is_old_etcd: bool,
 }
 
 pub(super) enum Command {
@@ -84,7 +86,8 @@ impl LiveStream {
         let task = Task::default();
         let seen = Arc::clone(&task.seen);
         tokio::spawn(task.run(inbox, Arc::clone(hub), client.clone()));
-        Arc::new(Self { hub: Arc::clone(hub), client, commands, seen })
+        let catch_up_purpose = Purpose::CatchUp.into();
+        Arc::new(Self { hub: Arc::clone(hub), client, catch_up_purpose, commands, seen })
     }
 
     pub(super) fn uses_other_link(&self, link: LinkId) -> bool {
@@ -94,6 +97,13 @@ impl LiveStream {
     /// For the responses that the proxy builds itself.
     pub(super) fn latest_header(&self) -> ResponseHeader {
         self.seen.lock().header
+    }
+
+    /// An old etcd cannot prove that a gap has no event, so a catch-up would keep its stream. A watch
+    /// that resumes there gets its own topic, which starts at its revision.
+    pub(super) fn needs_own_topic(&self, start: i64) -> bool {
+        let seen = self.seen.lock();
+        seen.is_old_etcd && start <= seen.header.revision
     }
 
     pub(super) fn send(&self, command: Command) {
@@ -107,14 +117,14 @@ struct Task {
     seen: Arc<Mutex<Seen>>,
     /// `None` between two connections.
     watches: Option<Watches>,
-    /// With the id of its watch. Both are empty until the member has created the watch.
+    /// Each topic and its watch id. Both are empty until the member has created the watch.
     topics: HashMap<Request, (Weak<Topic>, Option<i64>)>,
     by_watch_id: HashMap<i64, Weak<Topic>>,
-    /// The member answers these in their order.
+    /// The create requests without an answer. The member answers in this order.
     creations: VecDeque<Creation>,
     /// The client streams that wait for the answer to the progress request that was sent.
     askers: Vec<oneshot::Sender<Answer>>,
-    /// These asked after it was sent, so they need the answer to the next one.
+    /// The client streams that asked later, and so need the answer to the next request.
     later_askers: Vec<oneshot::Sender<Answer>>,
     ask_again_at: Option<Instant>,
     informs: bool,
@@ -150,19 +160,27 @@ impl Task {
         self.creations.retain(|it| it.join.as_ref().is_some_and(|join| !join.joined.is_closed()));
         self.by_watch_id.clear();
         let topics = Vec::from_iter(self.topics.values().filter_map(|(topic, _)| topic.upgrade()));
-        let topics = restore::end_lost_topics(client, topics).await?;
+        let (topics, current) = restore::end_lost_topics(client, topics).await?;
         self.topics.clear();
-        let joins = std::mem::take(&mut self.creations);
+        let joins = std::mem::take(&mut self.creations).into_iter();
         let mut requests = Vec::new();
         for topic in topics {
             self.list(&topic, None);
-            requests.push(self.create(Arc::clone(&topic.request), None));
+            // etcd answers no progress request while a watch starts in the future.
+            let start_revision = topic.history().live_next().min(current.unwrap_or(i64::MAX));
+            let request = Arc::clone(&topic.request);
+            let resume = WatchCreateRequest { start_revision, ..(*request).clone() };
+            requests.push(RequestUnion::CreateRequest(resume));
+            self.creations.push_back(Creation { request, join: None, is_filtered: false });
         }
-        requests.extend(joins.into_iter().map(|it| self.create(it.request, it.join)));
-        if requests.is_empty() { Ok(None) } else { client.open_watches(&requests).await.map(Some) }
+        requests.extend(joins.filter_map(|it| Some(self.create(it.request, it.join?))));
+        if requests.is_empty() {
+            return Ok(None);
+        }
+        client.open_watches(&requests, Purpose::Live).await.map(Some)
     }
 
-    /// Returns why the stream has ended; `None` if nobody needs it.
+    /// Returns why the stream has ended; `None` if its handle was dropped.
     async fn serve(
         &mut self,
         watches: Watches,
@@ -173,6 +191,7 @@ impl Task {
         let mut retired = pin!(watches.retired());
         let mut responses = responses::read(messages, hub, 0);
         self.seen.lock().link = Some(watches.link_id());
+        self.seen.lock().is_old_etcd = !watches.proves_progress;
         self.watches = Some(watches);
         self.ask();
         loop {
@@ -235,23 +254,22 @@ impl Task {
         }
     }
 
-    fn create(&mut self, request: Request, join: Option<Join>) -> RequestUnion {
+    fn create(&mut self, request: Request, join: Join) -> RequestUnion {
         let mut create = (*request).clone();
-        let is_filtered = join.is_some() && self.topics.contains_key(&request);
+        let is_filtered = self.topics.contains_key(&request);
         if is_filtered {
             create.filters = vec![FilterType::Noput.into(), FilterType::Nodelete.into()];
-        } else if let Some(topic) = self.topic(&request) {
-            create.start_revision = topic.history().live_next();
+            create.start_revision = 0;
         }
         self.topics.entry(Arc::clone(&request)).or_default();
-        self.creations.push_back(Creation { request, join, is_filtered });
+        self.creations.push_back(Creation { request, join: Some(join), is_filtered });
         RequestUnion::CreateRequest(create)
     }
 
     fn handle(&mut self, command: Command) {
         match command {
             Command::Join(request, join) => {
-                let create = self.create(request, Some(join));
+                let create = self.create(request, join);
                 if let Some(watches) = &self.watches {
                     watches.send(create);
                 }
@@ -320,6 +338,7 @@ impl Task {
         let Some(Creation { request, join, is_filtered }) = self.creations.pop_front() else {
             return;
         };
+        self.watches.iter().for_each(Watches::end_creation);
         let header = created.header.unwrap_or_default();
         let running = self.topic(&request);
         if running.is_none() {
@@ -341,7 +360,9 @@ impl Task {
                 self.handle(Command::Join(request, join));
             }
             (Some(join), None) => {
-                let topic = Topic::new(request, join.stream, header.revision + 1);
+                let start = request.start_revision;
+                let live_next = if start > 0 { start } else { header.revision + 1 };
+                let topic = Topic::new(request, join.stream, live_next);
                 self.list(&topic, Some(created.watch_id));
                 let _ = join.joined.send(Ok((topic, header)));
             }

@@ -10,8 +10,9 @@ use parking_lot::Mutex;
 use super::topic::Topic;
 use crate::memory::{ProxyPools, Usage};
 
-/// A frozen watcher keeps events for this long at most, as it keeps an old view at a member.
+/// Beyond [`KEPT_BYTES`], a frozen watcher keeps events for this long at most.
 const AGE_MAX: Duration = Duration::from_mins(1);
+const KEPT_BYTES: u64 = 64 << 20;
 
 /// The pause before memory that was refused is asked for again.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -83,13 +84,14 @@ impl Log {
         let mut order = self.order.lock();
         let oldest = order.oldest_first.first_entry()?;
         let is_full = self.used_bytes() > self.pools.log.size();
-        (is_full || oldest.get().stored_at.elapsed() > AGE_MAX).then(|| oldest.remove())
+        let is_old = self.used_bytes() > KEPT_BYTES && oldest.get().stored_at.elapsed() > AGE_MAX;
+        (is_full || is_old).then(|| oldest.remove())
     }
 
-    /// Makes room for `size_bytes` of one stream, which has `own_bytes` of them already.
+    /// Makes room for a revision of `size_bytes`. Its stream already holds `own_bytes` of that size.
     ///
-    /// Responses that are being received may together take half of the log, so that they do not push out
-    /// unread events. A stream may exceed that half with up to `promised_bytes`, or if no other is receiving.
+    /// Arriving responses take the free part of the log, and push out unread events only up to half of
+    /// the log. A stream may exceed that with up to `promised_bytes`, or if no other is receiving.
     pub(super) fn try_make_room(
         &self,
         size_bytes: usize,
@@ -99,7 +101,7 @@ impl Log {
         let ProxyPools { log, arriving, .. } = &*self.pools;
         let memory = arriving.hold((size_bytes - own_bytes) as u64);
         let total_bytes = arriving.used();
-        let is_fair = total_bytes <= log.size() / 2
+        let is_fair = total_bytes + log.used().min(log.size() / 2) <= log.size()
             || size_bytes <= promised_bytes
             || total_bytes <= size_bytes as u64;
         if !is_fair || total_bytes > log.size() {

@@ -25,7 +25,7 @@ const NO_REVISION: &str = "castd: an event has no revision";
 /// A batch takes no further revision beyond this size.
 const BATCH_BYTES: usize = 32 << 10;
 
-/// A response without its events, and what has become of these.
+/// The other fields of a response, and its events.
 type Response = (WatchResponse, Received);
 
 pub(super) enum Received {
@@ -50,7 +50,7 @@ struct Reader {
     is_skipping: bool,
 }
 
-/// The stream does not end. `promised_bytes` are those of [`Log::try_make_room`](super::Log::try_make_room).
+/// The stream does not end. [`Log::try_make_room`](super::Log::try_make_room) explains `promised_bytes`.
 pub(super) fn read(
     messages: Messages,
     hub: &Arc<WatchHub>,

@@ -11,14 +11,14 @@ use super::history::End;
 use super::topic::Topic;
 
 /// Ends the topics that are ahead of the cluster with a compaction error, which makes their clients
-/// read their keys again. Returns the others. Fails if the cluster cannot be asked now.
+/// read their keys again. Returns the others, and the member's revision. Fails if no member answers.
 pub(super) async fn end_lost_topics(
     client: &Client,
     mut topics: Vec<Arc<Topic>>,
-) -> Result<Vec<Arc<Topic>>, Status> {
+) -> Result<(Vec<Arc<Topic>>, Option<i64>), Status> {
     let reached = |topic: &Arc<Topic>| topic.history().live_next() - 1;
     let Some(furthest) = topics.iter().max_by_key(|topic| reached(topic)) else {
-        return Ok(topics);
+        return Ok((topics, None));
     };
     // In a watch request, an empty key means the lowest key.
     let key = furthest.request.key.clone().max("\0".into());
@@ -31,7 +31,7 @@ pub(super) async fn end_lost_topics(
             Err(status) if is_connection_lost(&status) => return Err(status),
             Ok(Some(found)) if found.revision < reached(furthest) => header = found,
             // A member that refuses the read refuses the watches too.
-            Ok(_) | Err(_) => return Ok(topics),
+            found => return Ok((topics, found.ok().flatten().map(|it| it.revision))),
         }
     }
     for topic in topics.extract_if(.., |topic| reached(topic) > header.revision) {
@@ -43,5 +43,5 @@ pub(super) async fn end_lost_topics(
             ..WatchResponse::default()
         }));
     }
-    Ok(topics)
+    Ok((topics, Some(header.revision)))
 }

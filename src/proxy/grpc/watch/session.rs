@@ -23,7 +23,7 @@ use super::live::{Answer, Command, Join, LiveStream, NO_WATCH_ID};
 use super::topic::Cursor;
 use crate::proxy::grpc::outgoing::Outgoing;
 
-/// The pause before the member is asked again, if its answer does not hold for all watchers.
+/// The pause before a progress request is repeated, if its answer does not hold for all watchers.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
 
 /// A session reads its client's requests again after this many steps of its cursors.
@@ -101,7 +101,8 @@ async fn ask(stream: Arc<LiveStream>, pause: Duration) -> Option<Answer> {
 }
 
 async fn create(stream: Arc<LiveStream>, mut request: WatchCreateRequest, waker: Waker) -> Created {
-    let start = std::mem::take(&mut request.start_revision);
+    let start = request.start_revision;
+    request.start_revision = if stream.needs_own_topic(start) { start } else { 0 };
     let ids = [std::mem::take(&mut request.watch_id)].into();
     let is_notified = request.progress_notify || stream.hub.notifies_all;
     // A topic always learns its progress, so that its watchers can resume after a compaction.

@@ -16,7 +16,7 @@ use super::live::{Command, LiveStream};
 
 /// Lives for as long as it has cursors.
 pub(super) struct Topic {
-    /// The create request, without the start revision and the watch id, which differ between watchers.
+    /// The create request, without the watch id, and usually without the start revision.
     pub(super) request: Arc<WatchCreateRequest>,
     pub(super) stream: Arc<LiveStream>,
     history: Mutex<History>,
