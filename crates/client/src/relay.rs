@@ -10,7 +10,8 @@ use castd_proto::RESUMABLE_CREATED_KEY;
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{WatchCancelRequest, WatchProgressRequest, WatchRequest};
 use futures_util::{StreamExt, stream};
-use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
+use tokio::time::timeout;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -29,7 +30,7 @@ use crate::{Client, Rpc, is_connection_lost, watch_stream};
 /// A response up to this size is read without asking for memory.
 pub const SMALL_BYTES_MAX: usize = 16 << 10;
 
-/// How long a piped call waits for its connection, before it may use the connection of calls.
+/// How long a piped call waits for one kind of connection, before it does without.
 const CONNECTION_PATIENCE: Duration = Duration::from_secs(1);
 
 /// What a watch stream carries. This decides its connection.
@@ -96,6 +97,8 @@ pub struct Watches {
     supervisor: Option<Arc<Supervisor>>,
     /// Each create request takes a permit, unless this semaphore is closed.
     creations: Arc<Semaphore>,
+    /// The place of a catch-up on the connection of calls.
+    place: Option<OwnedSemaphorePermit>,
     /// The stream is on a further connection, which a balancer may have led to another member.
     pub is_apart: bool,
     /// A watch has no event up to the revision of its `created` response.
@@ -122,7 +125,8 @@ impl Client {
             match Box::pin(Undecoded::receive(message, &own_route, Some(permit))).await {
                 // Behind a balancer, a token stays valid only at the member that gets the calls.
                 Err(status) if is_token_rejected(&status) => {
-                    let (route, permit) = Box::pin(route.beside_calls()).await?;
+                    let place = Box::pin(timeout(CONNECTION_PATIENCE, route.beside_calls())).await;
+                    let (route, permit) = place.map_err(|_| status)??;
                     Box::pin(Undecoded::receive(message, &route, Some(permit))).await
                 }
                 received => received,
@@ -167,7 +171,7 @@ impl Client {
             route.connect().await?;
             // Asked first, because the stream must be read from its start.
             let server = Server::of(&route, false).await;
-            let (own_route, permit) = match purpose {
+            let (own_route, mut permit) = match purpose {
                 // The other half of the streams is for calls.
                 Purpose::Live => route.clone().with_room(route.streams_max() / 2).await?,
                 Purpose::CatchUp => route.clone().for_heavy_stream(None, Duration::ZERO).await?,
@@ -182,6 +186,7 @@ impl Client {
                 .then(move |request| wait_for_turn(request, Arc::clone(&turns)));
             let (headers, mut messages) =
                 Messages::open(&own_route, watch_stream::PATH, requests.boxed()).await?;
+            let place = permit.heavy.take();
             messages.permit = Some(permit);
             let is_castd = headers.contains_key(RESUMABLE_CREATED_KEY);
             // Only etcd's proxy answers create requests in another order, so it gets one at a time.
@@ -190,6 +195,7 @@ impl Client {
             }
             let watches = Watches {
                 creations,
+                place,
                 is_apart: !Arc::ptr_eq(&own_route.link, &route.link),
                 client: self.clone(),
                 route,
@@ -216,6 +222,11 @@ impl Watches {
     /// Must be called for each `created` response. These then arrive in the order of their requests.
     pub fn end_creation(&self) {
         self.creations.add_permits(1);
+    }
+
+    /// Lets another heavy stream use the connection of calls, because this stream is silent.
+    pub fn release_place(&mut self) {
+        self.place = None;
     }
 
     /// Queues a request. It is lost if the stream has ended.

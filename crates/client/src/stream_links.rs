@@ -65,7 +65,7 @@ pub(crate) struct Streams {
 pub struct StreamPermit {
     link: Arc<Link>,
     was_used: Arc<AtomicBool>,
-    heavy: Option<OwnedSemaphorePermit>,
+    pub(crate) heavy: Option<OwnedSemaphorePermit>,
 }
 
 impl StreamPermit {

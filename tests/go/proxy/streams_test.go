@@ -185,7 +185,6 @@ func TestQuietWatchesThatResumeAtAnOldEtcdShareAStream(t *testing.T) {
 	c, ctx := harness.StartProxyOf(t, harness.ToolPath("castd"), member).Client(t), harness.Context(t, timeout)
 	put(t, c, "k", "missed")
 	put(t, c, "other", "")
-	watch(t, ctx, c)
 	for n := range 50 {
 		<-c.Watch(ctx, fmt.Sprint("quiet/", n), clientv3.WithRev(2), clientv3.WithCreatedNotify())
 	}

@@ -92,7 +92,7 @@ impl CatchUp {
         let create = WatchCreateRequest { start_revision: self.next(), ..request };
         let requests = [RequestUnion::CreateRequest(create)];
         let purpose = *stream.catch_up_purpose.lock();
-        let (watches, messages) = match stream.client.open_watches(&requests, purpose).await {
+        let (mut watches, messages) = match stream.client.open_watches(&requests, purpose).await {
             Ok(opened) => opened,
             Err(status) => return Some(status),
         };
@@ -105,6 +105,7 @@ impl CatchUp {
                     watches.request_progress();
                 } else if self.has_begun.initialized() {
                     *turn = None;
+                    watches.release_place();
                 }
                 continue;
             };

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use bytes::{BufMut, Bytes};
 use castd_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use prost::Message;
+use prost::encoding::int64;
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -24,6 +25,7 @@ const COPIED_BYTES_MAX: usize = 4 << 10;
 
 /// The compression flag of a message that is not compressed.
 const UNCOMPRESSED: u8 = 0;
+const WATCH_ID_FIELD: u32 = 2;
 
 /// After this error, clients resume their watches.
 const LOST: &str = "castd: a large event was compacted before the client had read it";
@@ -55,28 +57,24 @@ impl Delivery {
         Waker { session: self.wake.clone(), group }
     }
 
-    /// Begins a message with `fields`, which `event_bytes` will follow.
-    fn begin(&mut self, id: i64, fields: &mut WatchResponse, event_bytes: usize) {
-        fields.watch_id = id;
+    /// Begins a message with the encoded `fields` and the watch id, which `event_bytes` will follow.
+    fn begin(&mut self, id: i64, fields: &[u8], event_bytes: usize) {
         let chunk = &mut self.outgoing.chunk;
-        let field_bytes = fields.encoded_len();
+        let field_bytes = fields.len() + int64::encoded_len(WATCH_ID_FIELD, &id);
         let copied_bytes = if event_bytes <= COPIED_BYTES_MAX { event_bytes } else { 0 };
         chunk.reserve(PREFIX_BYTES + field_bytes + copied_bytes);
         chunk.put_u8(UNCOMPRESSED);
         chunk.put_u32((field_bytes + event_bytes) as u32);
-        fields.encode_raw(chunk);
+        chunk.put_slice(fields);
+        int64::encode(WATCH_ID_FIELD, &id, chunk);
     }
 
     /// Sends a response without events to each of `ids`.
-    pub(super) async fn send(
-        &mut self,
-        ids: &[i64],
-        header: ResponseHeader,
-        mut fields: WatchResponse,
-    ) {
-        fields.header.get_or_insert(header);
+    pub(super) async fn send(&mut self, ids: &[i64], header: ResponseHeader, rest: WatchResponse) {
+        let header = rest.header.or(Some(header));
+        let fields = WatchResponse { header, watch_id: 0, ..rest }.encode_to_vec();
         for id in ids {
-            self.begin(*id, &mut fields, 0);
+            self.begin(*id, &fields, 0);
             self.outgoing.flush_if_full().await;
         }
     }
@@ -93,14 +91,14 @@ impl Delivery {
         let (Span { bytes, last_revision }, whole) = self.take_whole(&batch, &revisions);
         // All events up to the revision in a header have been sent.
         let header = Some(ResponseHeader { revision: last_revision, ..batch.header });
-        let mut fields = WatchResponse { header, ..WatchResponse::default() };
+        let fields = WatchResponse { header, ..WatchResponse::default() }.encode_to_vec();
         let size_bytes = bytes.len();
         let checksum = if whole.is_none() { batch.checksum(bytes) } else { 0 };
         let checked = Arc::downgrade(&batch);
         let mut large = Large { revision: last_revision, size_bytes, checksum, checked };
         drop(batch);
         for id in ids {
-            self.begin(*id, &mut fields, size_bytes);
+            self.begin(*id, &fields, size_bytes);
             match &whole {
                 Some(small) if size_bytes <= COPIED_BYTES_MAX => {
                     self.outgoing.chunk.put_slice(small)

@@ -36,6 +36,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 pub(super) const NO_WATCH_ID: i64 = -1;
 
 type Request = Arc<WatchCreateRequest>;
+/// With the header of `created`. The code `Cancelled` means that only this watch is refused.
+type Joined = Result<(Arc<Topic>, ResponseHeader), Status>;
 type Inbox = mpsc::UnboundedReceiver<Command>;
 
 /// The handle of the stream's task, which ends when the last session and the last topic have gone.
@@ -55,7 +57,6 @@ struct Seen {
 }
 
 pub(super) enum Command {
-    /// Finds or creates a topic. Waits while no member can be reached.
     Join(Request, Join),
     /// The last cursor of this topic has gone.
     Release(Request),
@@ -66,9 +67,8 @@ pub(super) enum Command {
 }
 
 pub(super) struct Join {
-    pub(super) stream: Arc<LiveStream>,
-    /// Gets the header of `created`. The code `Cancelled` means that only this watch is refused.
-    pub(super) joined: oneshot::Sender<Result<(Arc<Topic>, ResponseHeader), Status>>,
+    stream: Arc<LiveStream>,
+    joined: oneshot::Sender<Joined>,
 }
 
 /// A member's answer to a progress request.
@@ -103,7 +103,14 @@ impl LiveStream {
     /// that resumes there gets its own topic, which starts at its revision.
     pub(super) fn needs_own_topic(&self, start: i64) -> bool {
         let seen = self.seen.lock();
-        seen.is_old_etcd && start <= seen.header.revision
+        seen.is_old_etcd && (1..=seen.header.revision).contains(&start)
+    }
+
+    /// Finds or creates a topic. Waits while no member can be reached.
+    pub(super) async fn join(self: &Arc<Self>, request: WatchCreateRequest) -> Joined {
+        let (joined, result) = oneshot::channel();
+        self.send(Command::Join(Arc::new(request), Join { stream: Arc::clone(self), joined }));
+        result.await.map_err(|_| Status::unavailable("the proxy stops"))?
     }
 
     pub(super) fn send(&self, command: Command) {

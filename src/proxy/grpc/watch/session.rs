@@ -19,7 +19,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::delivery::Delivery;
 use super::history::{End, GroupId, Notification, Step, Waker};
-use super::live::{Answer, Command, Join, LiveStream, NO_WATCH_ID};
+use super::live::{Answer, Command, LiveStream, NO_WATCH_ID};
 use super::topic::Cursor;
 use crate::proxy::grpc::outgoing::Outgoing;
 
@@ -101,18 +101,18 @@ async fn ask(stream: Arc<LiveStream>, pause: Duration) -> Option<Answer> {
 }
 
 async fn create(stream: Arc<LiveStream>, mut request: WatchCreateRequest, waker: Waker) -> Created {
-    let start = request.start_revision;
-    request.start_revision = if stream.needs_own_topic(start) { start } else { 0 };
+    let start = std::mem::take(&mut request.start_revision);
     let ids = [std::mem::take(&mut request.watch_id)].into();
     let is_notified = request.progress_notify || stream.hub.notifies_all;
     // A topic always learns its progress, so that its watchers can resume after a compaction.
     request.progress_notify = true;
     request.fragment = true;
     stream.hub.prefix.namespace.add_to_watch(&mut request);
-    let (joined, result) = oneshot::channel();
-    stream.send(Command::Join(Arc::new(request), Join { stream: Arc::clone(&stream), joined }));
-    let (topic, mut header) =
-        result.await.map_err(|_| Status::unavailable("the proxy stops"))??;
+    let (mut topic, mut header) = stream.join(request.clone()).await?;
+    if stream.needs_own_topic(start) {
+        request.start_revision = start;
+        (topic, header) = stream.join(request).await?;
+    }
     let live_next = topic.history().live_next();
     header.revision = header.revision.max(live_next - 1);
     let first = if start == 0 { header.revision + 1 } else { start };
