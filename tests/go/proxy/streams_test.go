@@ -205,3 +205,26 @@ func TestHealthCheckDoesNotWaitForAQuorum(t *testing.T) {
 	proxy.WaitForPage(t, "/health", 503, "onnection refused")
 	proxy.WaitForLog(t, "cannot connect")
 }
+
+// A catch-up at etcd takes up to 100 ms, and so learns of revisions that the live watch has not reported.
+func TestQuietWatcherMissesNoEventWhenTheClusterGoesBackBehindACatchUp(t *testing.T) {
+	t.Parallel()
+	member := harness.StartReference(t, harness.FastFlags...)
+	c, ctx := harness.StartProxyOf(t, harness.ToolPath("castd"), member).Client(t), harness.Context(t, timeout)
+	responses := watch(t, ctx, c, clientv3.WithRev(1))
+	put(t, c, "other", "")
+	harness.Eventually(t, timeout, "the catch-up has ended", func() error {
+		if member.Metric(t, "etcd_debugging_mvcc_watch_stream_total") > 1 {
+			return harness.ErrNotYet
+		}
+		return nil
+	})
+	member.Kill(t)
+	writer := harness.StartReferenceAt(t, member).Client(t)
+	put(t, writer, "k", "first")
+	put(t, writer, "k", "second")
+	// If the live watch has learnt the revision too, the proxy may notice that the cluster went back.
+	if got := <-responses; got.CompactRevision == 0 {
+		harness.Equal(t, "value", string(got.Events[0].Kv.Value), "first")
+	}
+}

@@ -155,18 +155,14 @@ impl CatchUp {
     /// The next catch-up asks for more memory, unless the revision can never fit.
     fn lack_memory(&self, skipped: &WatchResponse, size_bytes: usize) {
         let Some(topic) = self.topic.upgrade() else { return };
-        topic
-            .revision_bytes
-            .store(if skipped.fragment { 2 * size_bytes } else { size_bytes }, Relaxed);
+        let expected_bytes = if skipped.fragment { 2 * size_bytes } else { size_bytes };
+        topic.revision_bytes.store(expected_bytes, Relaxed);
         let bytes_max = topic.stream.hub.revision_bytes_max();
         if size_bytes > bytes_max {
             let revision = self.next();
             let sizes = too_large(size_bytes, bytes_max);
-            tracing::warn!(
-                revision,
-                sizes,
-                "ending a watch: its revision does not fit into the proxy"
-            );
+            let cause = "its revision does not fit into the proxy";
+            tracing::warn!(revision, sizes, "ending a watch: {cause}");
             self.insert_end(End::of(WatchResponse {
                 header: skipped.header,
                 canceled: true,

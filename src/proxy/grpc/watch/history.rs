@@ -115,7 +115,7 @@ pub(super) struct History {
     /// By the revision after their last. Segments may overlap, but none contains another.
     segments: BTreeMap<i64, Segment>,
     quiet_from: i64,
-    /// The first revision that the live watch has not reported.
+    /// The first revision in which the live watch may still report an event.
     live_next: i64,
     end: Option<End>,
     cursors: Slab<Position>,
@@ -259,6 +259,10 @@ impl History {
         content: Content,
     ) {
         let Range { start, end } = revisions;
+        // Cursors pass these revisions, so a restore to one of them must end the topic.
+        if matches!(content, Content::Quiet) && (start..end).contains(&self.live_next) {
+            self.live_next = end;
+        }
         let is_known =
             self.segments.range(end..).next().is_some_and(|(_, other)| other.start <= start);
         if start < end && !is_known {
