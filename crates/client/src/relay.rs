@@ -30,17 +30,18 @@ use crate::{Client, Rpc, is_connection_lost, watch_stream};
 /// A response up to this size is read without asking for memory.
 pub const SMALL_BYTES_MAX: usize = 16 << 10;
 
-/// How long a piped call waits for one kind of connection, before it does without.
+/// How long a piped call waits for an extra connection to open. After a rejected token, it waits this long
+/// for a permit of the main connection.
 const CONNECTION_PATIENCE: Duration = Duration::from_secs(1);
 
 /// What a watch stream carries. This decides its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// New events, on the connection of calls.
+    /// New events. The stream uses the main connection.
     Live,
-    /// Old events. Only a few such streams use the connection of calls.
+    /// Old events. The first few streams use the main connection, and the others use extra connections.
     CatchUp,
-    /// Old events for a token that is valid only on the connection of calls.
+    /// Old events. The stream waits for the main connection, because an extra connection has rejected its token.
     CatchUpBesideCalls,
 }
 
@@ -97,7 +98,7 @@ pub struct Watches {
     supervisor: Option<Arc<Supervisor>>,
     /// Each create request takes a permit, unless this semaphore is closed.
     creations: Arc<Semaphore>,
-    /// The place of a catch-up on the connection of calls.
+    /// Counts this stream among the heavy streams of the main connection.
     place: Option<OwnedSemaphorePermit>,
     /// The stream is on a further connection, which a balancer may have led to another member.
     pub is_apart: bool,
@@ -172,7 +173,7 @@ impl Client {
             // Asked first, because the stream must be read from its start.
             let server = Server::of(&route, false).await;
             let (own_route, mut permit) = match purpose {
-                // The other half of the streams is for calls.
+                // Half of the member's limit of streams stays free for unary calls.
                 Purpose::Live => route.clone().with_room(route.streams_max() / 2).await?,
                 Purpose::CatchUp => route.clone().for_heavy_stream(None, Duration::ZERO).await?,
                 Purpose::CatchUpBesideCalls => route.clone().beside_calls().await?,
@@ -211,6 +212,7 @@ impl Client {
     }
 }
 
+/// Delays a create request until the previous one is answered. A closed semaphore delays nothing.
 async fn wait_for_turn(request: RequestUnion, creations: Arc<Semaphore>) -> WatchRequest {
     if let RequestUnion::CreateRequest(_) = request {
         let _ = creations.acquire().await.map(SemaphorePermit::forget);
@@ -224,7 +226,7 @@ impl Watches {
         self.creations.add_permits(1);
     }
 
-    /// Lets another heavy stream use the connection of calls, because this stream is silent.
+    /// Stops counting this stream among the heavy streams of the main connection. For a stream without events.
     pub fn release_place(&mut self) {
         self.place = None;
     }

@@ -1,6 +1,8 @@
-//! The further connections to an endpoint: for the watches that the connection of calls has no room
-//! for, and for the proxy's *heavy* streams, which are its piped calls and its catch-ups. Each closes when
-//! it is idle, before a firewall forgets it.
+//! The extra connections to an endpoint. Each closes when it is idle, before a firewall forgets it.
+//!
+//! They carry the watches that exceed the main connection's limit of streams, and the proxy's *heavy*
+//! streams: unary calls with large responses, and watches that read old events. The main connection
+//! carries all other calls, and the renewals of leases.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
@@ -24,8 +26,8 @@ const ASSUMED_STREAMS_MAX: usize = 64;
 /// The streams that a connection keeps free for probes, if the server limits its streams.
 const PROBE_STREAMS: usize = 2;
 
-/// The most heavy streams on the connection of calls. A member sends one frame of each stream in turn,
-/// so on a narrow link each heavy stream delays the renewals of leases.
+/// The maximum number of heavy streams on the main connection. A member sends one frame of each stream in
+/// turn, so on a slow network each heavy stream delays the renewals of leases.
 const HEAVY_STREAMS_MAX: usize = 4;
 
 const WINDOW_BYTES_MIN: usize = 16 << 10;
@@ -42,7 +44,7 @@ const IDLE_TIME: Duration = Duration::from_secs(4);
 pub(crate) struct StreamLinks {
     watches: Mutex<Vec<Weak<Link>>>,
     piped: Mutex<Vec<Weak<Link>>>,
-    /// The places for heavy streams on the link itself.
+    /// Each heavy stream on the main connection holds one of these permits.
     heavy: Arc<Semaphore>,
 }
 
@@ -111,7 +113,7 @@ impl Route {
         }
     }
 
-    /// This route, once it has a place for a heavy stream.
+    /// Waits until the main connection has fewer than [`HEAVY_STREAMS_MAX`] heavy streams, and adds one.
     pub(crate) async fn beside_calls(self) -> Result<(Self, StreamPermit), Status> {
         let heavy = Arc::clone(&self.link.stream_links.heavy).acquire_owned().await.ok();
         let (route, mut permit) = self.clone().with_room(self.streams_max() / 2).await?;
@@ -119,8 +121,8 @@ impl Route {
         Ok((route, permit))
     }
 
-    /// A further connection for a heavy stream. If none is open after `patience`, a place on this route
-    /// will do too: a member at its limit of connections accepts no other.
+    /// Chooses the connection for a heavy stream. An extra connection is used as soon as it is open. After
+    /// `patience` the main connection may be used too, because a full member accepts no new connection.
     pub(crate) async fn for_heavy_stream(
         self,
         windows_bytes: Option<usize>,

@@ -1,6 +1,6 @@
 //! Passes the bytes of a response to a client's connection.
 //!
-//! What a connection has got cannot be taken back, and counts as [`UnsentBytes`]. While that pool is
+//! Bytes that were passed to hyper cannot be freed, and count as [`UnsentBytes`]. While that pool is
 //! full, a stream gets one small chunk at a time.
 
 use bytes::Bytes;

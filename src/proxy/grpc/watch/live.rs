@@ -36,7 +36,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 pub(super) const NO_WATCH_ID: i64 = -1;
 
 type Request = Arc<WatchCreateRequest>;
-/// With the header of `created`. The code `Cancelled` means that only this watch is refused.
+/// The topic, and the header of `created`. The code `Cancelled` means that only this watch is refused.
 type Joined = Result<(Arc<Topic>, ResponseHeader), Status>;
 type Inbox = mpsc::UnboundedReceiver<Command>;
 
@@ -99,8 +99,8 @@ impl LiveStream {
         self.seen.lock().header
     }
 
-    /// An old etcd cannot prove that a gap has no event, so a catch-up would keep its stream. A watch
-    /// that resumes there gets its own topic, which starts at its revision.
+    /// Whether a watch from `start` needs its own watch at the member. etcd before 3.4.31 and 3.5.13 answers
+    /// progress requests too early, so the catch-up of a quiet key would never end.
     pub(super) fn needs_own_topic(&self, start: i64) -> bool {
         let seen = self.seen.lock();
         seen.is_old_etcd && (1..=seen.header.revision).contains(&start)

@@ -50,7 +50,7 @@ struct Reader {
     is_skipping: bool,
 }
 
-/// The stream does not end. [`Log::try_make_room`](super::Log::try_make_room) explains `promised_bytes`.
+/// The end of the call arrives as an error. A revision of up to `promised_bytes` may push out unread events.
 pub(super) fn read(
     messages: Messages,
     hub: &Arc<WatchHub>,
