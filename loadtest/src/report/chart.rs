@@ -17,8 +17,6 @@ const SIZE: (u32, u32) = (560, 210);
 const TEXT: RGBColor = RGBColor(0x5b, 0x66, 0x76);
 const GRID: RGBColor = RGBColor(0xe6, 0xe9, 0xee);
 const OUTAGE: RGBColor = RGBColor(0xc2, 0x30, 0x2a);
-/// Above the charts of a picture, for their titles and the names of the lines.
-const HEADING_HEIGHT: u32 = 56;
 const LABELS_MAX: usize = 7;
 /// The label of a threshold names this many lines at most.
 const NAMES_MAX: usize = 3;
@@ -192,26 +190,6 @@ impl Chart {
     fn has_outage(&self, time: Range<f64>) -> bool {
         self.spans.iter().any(|it| it.is_outage && it.start < time.end && time.start < it.end)
     }
-}
-
-/// Charts side by side as one SVG file, with their titles and the names of their lines.
-pub(crate) fn picture(charts: &[Chart]) -> String {
-    let count = charts.len().max(1);
-    to_svg((SIZE.0 * count as u32, SIZE.1 + HEADING_HEIGHT), |area| {
-        area.fill(&WHITE)?;
-        let font = |color: &RGBColor| ("sans-serif", 16).into_font().color(color);
-        for (chart, area) in charts.iter().zip(area.split_evenly((1, count))) {
-            let (heading, plot) = area.split_vertically(HEADING_HEIGHT);
-            heading.draw_text(chart.title, &font(&TEXT), (16, 10))?;
-            let mut left = 16;
-            for (number, line) in chart.lines.iter().enumerate() {
-                heading.draw_text(&line.name, &font(&color(number)), (left, 34))?;
-                left += 20 + 8 * line.name.chars().count() as i32;
-            }
-            chart.draw(&plot)?;
-        }
-        Ok(())
-    })
 }
 
 fn to_svg(size: (u32, u32), draw: impl FnOnce(&Area<'_>) -> Drawn) -> String {

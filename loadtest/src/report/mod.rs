@@ -18,7 +18,7 @@ mod run;
 mod run_tables;
 mod single;
 
-pub(crate) use chart::{Axis, Chart, Line, Span, picture};
+pub(crate) use chart::{Axis, Chart, Line, Span};
 pub(crate) use charts::load_charts;
 pub(crate) use json::{field_list, json_line, read_json, write_file};
 pub(crate) use output::{Output, check_path, print};

@@ -42,26 +42,16 @@ pub(super) const SLOWEST: Metric = metric(11, "slowest", "ms");
 pub(super) const FAILED: Metric = metric(12, "failed", "writes");
 /// Acknowledged writes that a member does not have.
 pub(super) const LOST: Metric = metric(13, "lost", "writes");
-/// Until a member or a watcher had caught up.
+/// Until a member had caught up.
 pub(super) const CAUGHT_UP: Metric = metric(14, "caught up", "s");
 pub(super) const P99_BEFORE: Metric = metric(15, "p99 before", "ms");
 pub(super) const P99_GROWTH: Metric = metric(16, "p99 growth", "times");
-pub(super) const P99_AFTER: Metric = metric(17, "p99 after", "ms");
 pub(super) const PUTS: Metric = metric(18, "puts", "/s");
 /// Puts a second without watchers.
 pub(super) const PUTS_ALONE: Metric = metric(19, "puts alone", "/s");
 pub(super) const PUTS_RATIO: Metric = metric(20, "puts ratio", "times");
 pub(super) const PUT_CPU: Metric = metric(21, "put CPU", "us/put");
-pub(super) const RSS: Metric = metric(22, "RSS", "MiB");
 pub(super) const WATCHER_RSS: Metric = metric(23, "RSS per watcher", "B");
-pub(super) const WATCHER_ANON: Metric = metric(24, "anonymous per watcher", "B");
-pub(super) const RSS_BEFORE: Metric = metric(25, "RSS before", "MiB");
-pub(super) const RSS_STOPPED: Metric = metric(26, "RSS stopped", "MiB");
-pub(super) const RSS_AFTER: Metric = metric(27, "RSS after", "MiB");
-/// Until all stopped watchers had received what they missed.
-pub(super) const RECOVERY: Metric = metric(28, "recovery", "s");
-/// Events that had not arrived when the wait ended.
-pub(super) const PENDING: Metric = metric(29, "pending", "events");
 /// The write gap before any member ends.
 pub(super) const GAP_BEFORE: Metric = metric(30, "gap before", "ms");
 /// Failed writes that are stored nevertheless.
@@ -108,7 +98,7 @@ impl Metric {
     pub(super) fn format(self, value: f64) -> String {
         match self.unit {
             "MiB" => thousands(value / f64::from(1 << 20)),
-            "B" | "B/op" | "writes" | "events" | "nodes" | "scale" | "terms" => thousands(value),
+            "B" | "B/op" | "writes" | "nodes" | "scale" | "terms" => thousands(value),
             _ => match value.abs() {
                 v if v >= 1000.0 => thousands(value),
                 v if v >= 100.0 => format!("{value:.0}"),

@@ -13,7 +13,6 @@ mod environment;
 mod failover;
 mod fairness;
 mod metrics;
-mod picture;
 mod profile_work;
 mod replicas;
 mod report;
@@ -73,12 +72,10 @@ pub(crate) struct CompareArgs {
     #[arg(long, value_parser = duration, default_value = "1")]
     warmup: Duration,
     /// Workloads: put-N, get-ser-N, get-lin-N, txn-N, mixed-N (N clients), pages, fill-N (keys),
-    /// json-put-N, json-get-N (through the JSON gateway), connect-N (a new connection for each
-    /// get), logins-N (put-64 beside N logins a second, needs --auth), count, restart, restore-N, watch-N,
-    /// watch-flat-N, watch-proxy-N, watch-paced-N, watch-own-N, watch-create-N, watch-memory-SxN,
-    /// watch-slow-N, watch-past-N, watch-crowd-N, watch-sparse-N, flood-N;
+    /// json-put-N, json-get-N (through the JSON gateway), count, restart, restore-N, watch-N,
+    /// watch-flat-N, watch-own-N, watch-crowd-N, watch-sparse-N, flood-N;
     /// with --members 3 also failover-kill, failover-stop, catch-up-N, watch-failover-N,
-    /// rolling-restart, swap, resets; ctl-put-N (N commands of castctl or etcdctl).
+    /// swap, resets; ctl-put-N (N commands of castctl or etcdctl).
     /// Only for castd, with two replicas: replica-watch-N, replica-paused, replica-far.
     /// Any profile of `loadtest run`, such as kubernetes or my.toml: PROFILE, PROFILE-at-N (at scale N),
     /// PROFILE-N (the limit, searched from scale N).
@@ -114,9 +111,6 @@ pub(crate) struct CompareArgs {
     /// Write medians and ratios to this file.
     #[arg(long, value_name = "FILE")]
     markdown: Option<PathBuf>,
-    /// Draw the results of watch-flat-N and watch-paced-N over N to this SVG file.
-    #[arg(long, value_name = "FILE")]
-    picture: Option<PathBuf>,
     /// Write a report with charts to this file.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
@@ -240,17 +234,12 @@ pub(crate) fn run(args: &CompareArgs) -> Result<Report, LoadError> {
     let ratios = summary::ratios(&medians, &binaries[0].name);
     let comparison = Comparison { facts, medians, ratios, rounds, first: binaries[0].name.clone() };
     let report = comparison.report(args.max_errors, args.seconds.as_secs_f64());
-    let files = [
-        (&args.markdown, comparison.markdown()),
-        (&args.picture, picture::draw(&comparison.medians)),
-    ];
-    for (path, text) in files {
-        // The results are printed even if a file cannot be written.
-        let written = path.as_ref().map_or(Ok(()), |path| write_file(path, &text));
-        if let Err(error) = written {
-            print(&report.to_string())?;
-            return Err(error);
-        }
+    // The results are printed even if the file cannot be written.
+    if let Some(path) = &args.markdown
+        && let Err(error) = write_file(path, &comparison.markdown())
+    {
+        print(&report.to_string())?;
+        return Err(error);
     }
     Ok(report)
 }

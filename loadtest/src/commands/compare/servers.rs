@@ -1,7 +1,6 @@
 //! The cluster of one row of a comparison. Its steps block: the workloads have threads of their own.
 
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
@@ -10,7 +9,6 @@ use super::binary::Binary;
 use super::replicas::{REPLICAS, ReplicaWork};
 use super::settings::Settings;
 use crate::client::Endpoint;
-use crate::cluster::helper::Helper;
 use crate::cluster::{Cluster, ClusterConfig};
 use crate::error::LoadError;
 use crate::load::usage::Memory;
@@ -96,14 +94,6 @@ impl Servers {
 
     pub(super) fn stop(&mut self, signal: Signal) -> Result<(), LoadError> {
         block_on(self.cluster.stop_all(signal)).map(|_| ())
-    }
-
-    /// Starts the program as a gRPC proxy of all members.
-    pub(super) fn start_proxy(&self, dir: &Path) -> Result<Helper, LoadError> {
-        let urls: Vec<String> = self.endpoints().iter().map(ToString::to_string).collect();
-        let mut command = Command::new(&self.cluster.program(0).path);
-        command.args(["grpc-proxy", "start", "--endpoints", &urls.join(","), "--listen-addr"]);
-        block_on(Helper::start(&format!("{} as a proxy", self.binary.name), command, dir))
     }
 
     /// Of the members that are running.

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use super::metrics::{
-    Metric, Metrics, P50, P99, P99_BEFORE, PENDING, PUTS_RATIO, RATE, RECOVERY, RESUMED, Row,
-    SERVER_CPU, WATCHER_RSS, WRITE_GAP,
+    Metric, Metrics, P50, P99, P99_BEFORE, PUTS_RATIO, RATE, RESUMED, Row, SERVER_CPU, WATCHER_RSS,
+    WRITE_GAP,
 };
 
 /// The "server" of rows of empty calls.
@@ -13,8 +13,7 @@ pub(super) const EMPTY_CALL: &str = "empty call";
 /// Metrics of a workload that make sense as a ratio to those of empty calls.
 const EMPTY_CALL_METRICS: [Metric; 4] = [RATE, P50, P99, SERVER_CPU];
 /// Rows with one of these have a table of their own, so that no table is mostly empty.
-const TABLE_METRICS: [Metric; 7] =
-    [WRITE_GAP, RECOVERY, P99_BEFORE, WATCHER_RSS, PUTS_RATIO, PENDING, RESUMED];
+const TABLE_METRICS: [Metric; 5] = [WRITE_GAP, P99_BEFORE, WATCHER_RSS, PUTS_RATIO, RESUMED];
 
 /// One row for each workload and server. The servers of a workload are adjacent.
 pub(super) fn medians(rounds: &[Vec<Row>]) -> Vec<Row> {

@@ -12,7 +12,7 @@ use super::profile_work::ProfileWork;
 use super::replicas::ReplicaWork;
 use super::servers::Servers;
 use super::settings::{
-    FILL_CLIENTS, KEYS, Settings, count_once, new_dir, parse_count, puts, report, values,
+    FILL_CLIENTS, KEYS, Settings, count_once, new_dir, parse_count, report, values,
 };
 use super::summary::EMPTY_CALL;
 use super::watch_work::WatchWork;
@@ -21,19 +21,15 @@ use crate::cluster::busy_core::BusyCore;
 use crate::cluster::helper::Helper;
 use crate::cluster::program::Program;
 use crate::error::LoadError;
-use crate::load::driver::Plan;
 use crate::load::keys::KeySpace;
 use crate::load::work::Outcome;
 use crate::load::work::empty::EmptyWorkload;
 use crate::load::work::json::{JsonOperation, JsonWorkload};
 use crate::load::work::kv::{KvWorkload, Operation, fill, prefill};
-use crate::load::work::session::SessionWorkload;
-use crate::report::SingleReport;
 use crate::runtime::block_on;
 
 /// Keys of `count` and `restart` without `fill`.
 const MANY_KEYS: u64 = 1_000_000;
-const LOGIN_CLIENTS: usize = 64;
 /// File descriptors that a server needs besides the watchers' connections.
 const OTHER_DESCRIPTORS: u64 = 256;
 
@@ -50,14 +46,6 @@ pub(super) enum Work {
     Json {
         operation: JsonOperation,
         clients: usize,
-    },
-    /// A new connection for each call.
-    Connect {
-        clients: usize,
-    },
-    /// Puts, while others log in this many times a second.
-    Logins {
-        rate: u64,
     },
     /// One connection keeps this many puts in flight, beside a bystander.
     Flood {
@@ -77,9 +65,7 @@ pub(super) enum Work {
     Failover(Signal),
     /// The connections of a follower to its peers are reset again and again while clients write.
     Resets,
-    /// One member after the other restarts while clients write.
-    RollingRestart,
-    /// The same in a cluster of etcd, whose members restart with the measured program.
+    /// Each member of a cluster of etcd restarts with the measured program, while clients write.
     Swap,
     /// A follower restarts after it missed this many entries.
     CatchUp {
@@ -130,7 +116,6 @@ pub(super) fn parse(
             Work::Failover(_)
                 | Work::Calls(Calls { at: Some(Role::Follower), .. })
                 | Work::Resets
-                | Work::RollingRestart
                 | Work::Swap
                 | Work::CatchUp { .. }
                 | Work::WatchFailover { .. }
@@ -156,7 +141,6 @@ fn parse_one(name: &str) -> Result<Work, LoadError> {
         "resets" => return Ok(Work::Resets),
         "failover-kill" => return Ok(Work::Failover(Signal::KILL)),
         "failover-stop" => return Ok(Work::Failover(Signal::TERM)),
-        "rolling-restart" => return Ok(Work::RollingRestart),
         "swap" => return Ok(Work::Swap),
         _ => {}
     }
@@ -171,12 +155,6 @@ fn parse_one(name: &str) -> Result<Work, LoadError> {
     }
     if name.starts_with("ctl-put-") {
         return Ok(Work::CtlPut { commands: parse_count(name, "ctl-put-")? });
-    }
-    if name.starts_with("connect-") {
-        return Ok(Work::Connect { clients: parse_count(name, "connect-")? as usize });
-    }
-    if name.starts_with("logins-") {
-        return Ok(Work::Logins { rate: parse_count(name, "logins-")? });
     }
     if name.starts_with("flood-") {
         return Ok(Work::Flood { puts: parse_count(name, "flood-")? as usize });
@@ -226,11 +204,7 @@ impl Work {
     }
 
     fn needs_plain_servers(&self) -> bool {
-        match self {
-            Self::Json { .. } | Self::RollingRestart | Self::Swap => true,
-            Self::Watch(work) => work.is_proxied(),
-            _ => false,
-        }
+        matches!(self, Self::Json { .. } | Self::Swap)
     }
 
     /// Runs the work on a new server.
@@ -269,19 +243,10 @@ impl Work {
                 let called = report(&JsonWorkload { operation: *operation, keys, values }, &plan)?;
                 vec![Row::from_report(name, &binary.name, &called)]
             }
-            Self::Connect { clients } => {
-                let plan = settings.cluster_plan(&servers, *clients);
-                let connected = report(&SessionWorkload::Connect, &plan)?;
-                vec![Row::from_report(name, &binary.name, &connected)]
-            }
-            Self::Logins { rate } => {
-                let puts = beside_logins(*rate, settings, &servers)?;
-                vec![Row::from_report(name, &binary.name, &puts)]
-            }
             Self::Flood { puts } => {
                 vec![fairness::flood(name, &binary.name, settings.cluster_plan(&servers, *puts))?]
             }
-            Self::Watch(work) => vec![work.run(name, binary, settings, &servers, dir.path())?],
+            Self::Watch(work) => vec![work.run(name, binary, settings, &servers)?],
             Self::ManyKeys { keys, fill, count, restart } => {
                 let keys = KeySpace::new("", *keys)?;
                 let filled = fill_row(&keys, binary, settings, &servers, dir.path())?;
@@ -309,7 +274,7 @@ impl Work {
                 vec![failover::run(name, *signal, settings.restart_rate, binary, &mut servers)?]
             }
             Self::Resets => vec![failover::reset_follower(name, settings, binary, &mut servers)?],
-            Self::RollingRestart | Self::Swap => {
+            Self::Swap => {
                 vec![failover::restart_all(name, settings.restart_rate, binary, &mut servers)?]
             }
             Self::Replicas(work) => vec![work.run(name, &binary.name, settings, &servers)?],
@@ -327,28 +292,6 @@ impl Work {
         servers.stop(settings.stop_signal)?;
         Ok(rows)
     }
-}
-
-/// Measures puts while others log in `rate` times a second.
-fn beside_logins(
-    rate: u64,
-    settings: &Settings<'_>,
-    servers: &Servers,
-) -> Result<SingleReport, LoadError> {
-    if !settings.security.has_users {
-        return Err(LoadError::Usage("logins need --auth".into()));
-    }
-    let plan = settings.cluster_plan(servers, LOGIN_CLIENTS);
-    let logins = Plan { rate: Some(rate as f64), pids: Vec::new(), ..plan.clone() };
-    std::thread::scope(|scope| {
-        let logins = scope.spawn(|| report(&SessionWorkload::Login, &logins));
-        let puts = report(&puts("")?, &plan)?;
-        let logins = logins.join().map_err(|_| LoadError::Thread)??;
-        match logins.failures() {
-            0 => Ok(puts),
-            count => Err(servers.error(&format!("{count} logins failed: {:?}", logins.errors))),
-        }
-    })
 }
 
 fn fill_row(
@@ -463,11 +406,9 @@ mod tests {
     }
 
     #[test]
-    fn json_and_proxy_need_plain_servers() {
-        for name in ["json-put-4", "watch-proxy-4"] {
-            assert!(parse(&[name.to_owned()], 1, false).is_ok());
-            assert!(parse(&[name.to_owned()], 1, true).is_err());
-        }
+    fn json_needs_plain_servers() {
+        assert!(parse(&["json-put-4".to_owned()], 1, false).is_ok());
+        assert!(parse(&["json-put-4".to_owned()], 1, true).is_err());
     }
 
     #[test]

@@ -7,7 +7,6 @@ pub(crate) mod leases;
 pub(crate) mod lock;
 pub(crate) mod renewals;
 mod revision;
-pub(crate) mod session;
 mod values;
 pub(crate) mod watch;
 
