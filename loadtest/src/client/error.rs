@@ -26,6 +26,9 @@ pub(crate) enum Violation {
     EventBehindProgress,
     #[error("responses that lack an acknowledged write")]
     WriteLost,
+    /// A read, an event or its `prev_kv` has a value that was never put into its key.
+    #[error("wrong values")]
+    ValueWrong,
     #[error("leases lost before their TTL")]
     LeaseLost,
     #[error("locks with two holders")]

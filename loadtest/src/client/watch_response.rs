@@ -17,6 +17,7 @@ mod field {
     pub(super) const EVENTS: u32 = 11;
     pub(super) const EVENT_TYPE: u32 = 1;
     pub(super) const EVENT_KV: u32 = 2;
+    pub(super) const EVENT_PREV_KV: u32 = 3;
     pub(super) const KEY: u32 = 1;
     pub(super) const MOD_REVISION: u32 = 3;
     pub(super) const VALUE: u32 = 5;
@@ -60,6 +61,8 @@ pub(crate) struct Event<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) value: &'a [u8],
     pub(crate) mod_revision: i64,
+    /// The encoded `prev_kv`.
+    pub(crate) previous: Option<&'a [u8]>,
 }
 
 impl<'a> WatchResponse<'a> {
@@ -144,10 +147,19 @@ impl<'a> Event<'a> {
             match number {
                 field::EVENT_TYPE => event.is_put = value.int64()? == 0,
                 field::EVENT_KV => event.decode_kv(value.bytes()?)?,
+                field::EVENT_PREV_KV => event.previous = Some(value.bytes()?),
                 _ => {}
             }
         }
         Ok(event)
+    }
+
+    /// The key, value and revision of `prev_kv`.
+    pub(crate) fn previous(&self) -> Result<Option<Self>, Malformed> {
+        let Some(encoded) = self.previous else { return Ok(None) };
+        let mut previous = Self { is_put: true, ..Self::default() };
+        previous.decode_kv(encoded)?;
+        Ok(Some(previous))
     }
 
     fn decode_kv(&mut self, message: &'a [u8]) -> Result<(), Malformed> {

@@ -143,6 +143,9 @@ pub(crate) struct WorkloadReport {
     /// Whether `calls` are events, and latencies are the times from a put to its event.
     pub(crate) is_watch: bool,
     pub(crate) is_read: bool,
+    /// Whether the workload has `rate = 0`, and only keeps its keys, leases, watchers and connections.
+    #[serde(default)]
+    pub(crate) is_held: bool,
     /// The calls that were due in each whole second.
     pub(crate) due_series: Vec<f64>,
     /// Calls a second that were due; only in the open loop.
@@ -173,10 +176,11 @@ pub(crate) struct WorkloadReport {
     /// The largest share of its time in which a thread of the generator had work.
     pub(crate) generator_busy: f64,
     pub(crate) evidence: Evidence,
-    /// Part of the verdict.
+    /// Part of the verdict, like the next two fields.
+    #[serde(skip_deserializing)]
     pub(crate) result: RowResult,
-    /// For an undecided row: the length of a run that has enough calls.
-    pub(crate) needed_seconds: Option<u64>,
+    #[serde(skip)]
+    pub(crate) reasons: Vec<String>,
     #[serde(skip)]
     pub(crate) missed_columns: Vec<&'static str>,
     pub(crate) histogram: Latencies,
@@ -189,8 +193,8 @@ pub(crate) enum RowResult {
     #[default]
     Ok,
     Failed,
-    /// A percentile is above its threshold, but there are too few calls to judge it.
-    Undecided,
+    /// The workload has `rate = 0`, so it has no thresholds to meet.
+    Held,
     /// No call or event was due in the window, so nothing was measured.
     Idle,
 }

@@ -246,9 +246,7 @@ fn result_cell(workload: &WorkloadReport) -> String {
     match workload.result {
         RowResult::Ok => "ok".into(),
         RowResult::Failed => "FAIL".into(),
-        RowResult::Undecided => {
-            format!("undecided, needs {} s", count(workload.needed_seconds.unwrap_or(0)))
-        }
+        RowResult::Held => "held".into(),
         RowResult::Idle if workload.is_watch => "no events".into(),
         RowResult::Idle => "no calls".into(),
     }

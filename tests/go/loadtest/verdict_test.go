@@ -133,6 +133,7 @@ func TestRunsThatStartTogetherAreMergedAndCompared(t *testing.T) {
 	harness.Fatal(t, os.WriteFile(b, append([]byte("\ufeff"), text...), 0o600))
 	contains(t, start(t, nil, "diff", a, b).exit(0), "different scales")
 	contains(t, start(t, nil, "diff", b, b).exit(0), "too few samples")
+	contains(t, start(t, nil, "diff --html", a, a, b).exit(2), "overwrite a report")
 	contains(t, start(t, nil, "diff", a, puts).exit(2), "is not a report")
 	contains(t, start(t, nil, "diff", a+","+a, b).exit(2), "given twice")
 	contains(t, start(t, nil, "run --json-file", puts, puts).exit(2), "overwrite the profile")
@@ -157,4 +158,37 @@ func TestDiffComparesDisks(t *testing.T) {
 		done
 		$LOADTEST diff --fail-if-worse 30 150 || echo "status $?"`)
 	contains(t, strings.Join(strings.Fields(result.Stdout), " "), "fdatasync p50 WORSE", "status 1")
+}
+
+func TestOnePauseAmongFewCallsMissesTheThreshold(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	var puts atomic.Int64
+	front := startRelay(t, s, func(method string, response proto.Message) proto.Message {
+		// The first put is the run's marker.
+		if method == pb.KV_Put_FullMethodName && puts.Add(1) == 3 {
+			time.Sleep(1500 * time.Millisecond)
+		}
+		return response
+	})
+	rare := profile(t, `name = "a", kind = "put", rate = 5, thresholds = { p99 = "1s" }`)
+	contains(t, start(t, nil, "run --duration 4s --endpoints", front, rare).exit(1), "above 1 s")
+}
+
+func TestRateOfZeroHoldsKeysLeasesAndWatchersWithoutACall(t *testing.T) {
+	onBoth(t, func(t *testing.T, s *harness.Server) {
+		held := profile(t, workloads(`rate = 0, keys = 10, thresholds = { min_rate = 5 }`,
+			"put, watchers = 3", "get", `leases, ttl = "1s"`, "watch, watchers = 20"))
+		run := start(t, variables(s), "run --duration 6s --json", held).measured(1)
+		puts := s.Metric(t, "etcd_mvcc_put_total")
+		run.measured(3)
+		harness.Equal(t, "keys with the marker", s.Metric(t, "etcd_debugging_mvcc_keys_total"), 41)
+		harness.Equal(t, "watchers", s.Metric(t, watcherGauge), 23)
+		harness.Equal(t, "puts", s.Metric(t, "etcd_mvcc_put_total"), puts)
+		result := decode[report](run, 0)
+		contains(t, result.Verdict.Summary, "all thresholds hold")
+		for _, row := range result.Workloads {
+			harness.Equal(t, row.Name, row.Result, "held")
+		}
+	})
 }

@@ -258,8 +258,9 @@ impl Client for Writer {
         let number = self.log.borrow().started;
         let sent = Instant::now();
         self.log.borrow_mut().started += 1;
-        let value = self.puts.values.next(number, &mut SmallRng::seed_from_u64(number));
-        let put = PutRequest { key: self.puts.keys.key(number), value, ..PutRequest::default() };
+        let key = self.puts.keys.key(number);
+        let value = self.puts.values.next(number, &key, &mut SmallRng::seed_from_u64(number));
+        let put = PutRequest { key, value, ..PutRequest::default() };
         let response = self.channel.call(&put).await;
         let log = &mut *self.log.borrow_mut();
         let at = Instant::now();

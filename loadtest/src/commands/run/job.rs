@@ -12,12 +12,12 @@ use crate::error::LoadError;
 use crate::load::driver::{Measured, Meter, Plan, measure};
 use crate::load::keys::KeySpace;
 use crate::load::profile::{Amount, Kind, Profile, ThresholdSpec, Time, WorkloadSpec};
-use crate::load::work::kv::{CONFLICT, KEYS_PER_LEASE, KvOptions, KvWorkload, Operation};
+use crate::load::work::kv::{CONFLICT, KEYS_PER_LEASE, KvOptions, KvWorkload, Operation, prefill};
 use crate::load::work::leases::Leases;
 use crate::load::work::lock::LockWorkload;
 use crate::load::work::renewals::RenewalWorkload;
 use crate::load::work::watch::{COMPACTED, LATE, Scenario, WatchOptions, WatchReport, Watchers};
-use crate::load::work::{Outcome, Values};
+use crate::load::work::{Outcome, ValueCheck, Values};
 use crate::parse::RATE_MAX;
 use crate::report::{Thresholds, WorkloadReport};
 
@@ -37,6 +37,7 @@ pub(super) struct Job {
     plan: Plan,
     keys: KeySpace,
     value_bytes: RangeInclusive<usize>,
+    value_check: ValueCheck,
     /// Whether this job puts its keys before the start.
     prefills: bool,
     leases: Option<Leases>,
@@ -62,7 +63,8 @@ impl Job {
         let owner_index = profile.key_owner(index);
         let owner = &profile.workloads[owner_index];
         let value_bytes = owner.value_size.clone().map_or(DEFAULT_VALUE_BYTES, |sizes| sizes.0);
-        let mut watch = watch_options(&spec, scale, common);
+        let value_check = ValueCheck::new(&value_bytes, owner.has_watchers());
+        let mut watch = watch_options(&spec, scale, common, &value_check);
         let usual_keys = match &watch {
             Some(options) if spec.kind == Kind::Watch => options.key_count(),
             _ => DEFAULT_KEYS,
@@ -103,16 +105,26 @@ impl Job {
         }
         let of_calls = spec.thresholds.or(profile.thresholds);
         let of_events = spec.watch_thresholds.or(ThresholdSpec { min_rate: None, ..of_calls });
+        let [thresholds, watch_thresholds] = [of_calls, of_events].map(|it| {
+            if spec.is_held() { Thresholds::default() } else { thresholds(it, scale, settings) }
+        });
+        let needs_keys = match spec.kind {
+            Kind::Put => is_read || spec.is_held(),
+            Kind::Watch => spec.is_held(),
+            Kind::Locks => false,
+            _ => true,
+        };
         Ok(Self {
-            prefills: owner_index == index && (spec.kind != Kind::Put || is_read),
+            prefills: owner_index == index && needs_keys,
             leases: reserve_leases(&spec, key_count, &plan, sandbox),
-            thresholds: thresholds(of_calls, scale, settings),
-            watch_thresholds: thresholds(of_events, scale, settings),
+            thresholds,
+            watch_thresholds,
             events: meter(),
             spec,
             plan,
             keys,
             value_bytes,
+            value_check,
             watch,
         })
     }
@@ -138,6 +150,15 @@ impl Job {
         })
     }
 
+    /// A sentence for the report, if the job reads or watches values that are too short for a checksum.
+    pub(super) fn short_values_note(&self) -> Option<String> {
+        let WorkloadSpec { name, kind, keys_only, .. } = &self.spec;
+        let reads = matches!(kind, Kind::Get | Kind::Pages | Kind::Txn) && !keys_only;
+        let gets_values = (reads || self.watch.is_some()) && !self.spec.is_held();
+        let bytes = self.value_check.unchecked_below_bytes().filter(|_| gets_values)?;
+        Some(format!("{name}: values below {bytes} bytes are too short to be checked."))
+    }
+
     fn watch_connections(&self) -> usize {
         if self.spec.kind == Kind::Watch {
             self.plan.connections
@@ -149,7 +170,6 @@ impl Job {
     fn prefill_puts(&self) -> u64 {
         match (self.spec.kind, &self.watch) {
             (Kind::Watch, Some(watch)) if watch.scenario == Scenario::Past => watch.history,
-            (Kind::Watch | Kind::Locks, _) => 0,
             _ if self.prefills => self.keys.count(),
             _ => 0,
         }
@@ -189,7 +209,8 @@ impl Job {
     fn run_workload(&self) -> Result<Outcome, LoadError> {
         let Self { spec, plan, .. } = self;
         let keys = self.keys.clone();
-        let values = Values::with_sizes(self.value_bytes.clone());
+        let values =
+            Values::with_sizes(self.value_bytes.clone()).with_check(self.value_check.clone());
         let watchers = self.watch.as_ref().map(|options| self.watchers(options));
         let leases = || self.leases.clone().expect("this kind has leases");
         let operation = match spec.kind {
@@ -209,7 +230,12 @@ impl Job {
                 let locks = LockWorkload { names: keys, distribution, leases: leases(), hold };
                 return measure(&locks, plan).map(Outcome::from);
             }
-            Kind::Watch => return watchers.expect("this kind has watchers").run(values, plan),
+            Kind::Watch => {
+                if self.prefills {
+                    prefill(&keys, &values, plan)?;
+                }
+                return watchers.expect("this kind has watchers").run(values, plan);
+            }
         };
         let options = KvOptions {
             prefills: self.prefills,
@@ -243,6 +269,9 @@ impl Job {
         let mut rows = vec![self.calls_report(calls, seconds)];
         if self.watch.is_some() {
             rows.push(self.events_report(watch.flatten(), seconds, has_outage));
+        }
+        for row in &mut rows {
+            row.is_held = self.spec.is_held();
         }
         rows
     }
@@ -319,9 +348,18 @@ impl Job {
 }
 
 /// `None` if the workload has no watchers.
-fn watch_options(spec: &WorkloadSpec, scale: u64, plan: &Plan) -> Option<WatchOptions> {
-    let usual =
-        WatchOptions { is_confined: true, prev_kv: spec.prev_kv, ..WatchOptions::default() };
+fn watch_options(
+    spec: &WorkloadSpec,
+    scale: u64,
+    plan: &Plan,
+    value_check: &ValueCheck,
+) -> Option<WatchOptions> {
+    let usual = WatchOptions {
+        is_confined: true,
+        prev_kv: spec.prev_kv,
+        value_check: Some(value_check.clone()),
+        ..WatchOptions::default()
+    };
     let watchers = count(spec.watchers, scale, usual.watchers);
     if spec.kind != Kind::Watch {
         let options =
@@ -365,12 +403,15 @@ fn reserve_leases(
     plan: &Plan,
     sandbox: &mut Sandbox,
 ) -> Option<Leases> {
-    let ttl = spec.ttl.map_or(DEFAULT_TTL, |time| time.0);
+    let mut ttl = spec.ttl.map_or(DEFAULT_TTL, |time| time.0);
+    // These leases are not renewed during the run, and may have used part of their TTL before it.
+    if spec.kind == Kind::Locks || spec.is_held() {
+        ttl += 2 * (plan.warmup + plan.duration);
+    }
     let (count, ttl, keys_per_lease) = match spec.kind {
         Kind::Put if spec.ttl.is_some() => (keys.div_ceil(KEYS_PER_LEASE), ttl, KEYS_PER_LEASE),
         Kind::Leases => (keys, ttl, 1),
-        // They are not renewed during the run, and may have used part of their TTL before it.
-        Kind::Locks => (plan.clients as u64, 2 * (plan.warmup + plan.duration) + ttl, 1),
+        Kind::Locks => (plan.clients as u64, ttl, 1),
         _ => return None,
     };
     Some(Leases::new(sandbox.reserve_leases(count), count, ttl, keys_per_lease))

@@ -180,6 +180,7 @@ impl<'a> Trial<'a> {
         for (job, outcome) in self.jobs.iter().zip(outcomes) {
             report.workloads.extend(job.reports(outcome.ok(), report.seconds, has_outage));
             report.notes.extend(job.key_size_note());
+            report.notes.extend(job.short_values_note());
         }
         report.members = self.monitor.reports();
         report.exhausted =

@@ -21,9 +21,6 @@ const STALL_FACTOR: f64 = 10.0;
 const STALLED_CALL_MS_MIN: f64 = 250.0;
 /// A percentile needs this many calls above it. With fewer, it is the latency of some single calls.
 const SLOW_CALLS_MIN: f64 = 10.0;
-const OUTLIER_SHARE_MAX: f64 = 0.1;
-/// A run that is this much longer has enough calls, although its rate varies.
-const DURATION_MARGIN: f64 = 1.1;
 const MAXIMUM: &str = "the maximum";
 
 /// A latency above its threshold.
@@ -34,10 +31,8 @@ pub(super) struct MissedLatency {
     pub(super) max_ms: f64,
     /// The generator's own lag, at the next higher percentile.
     pub(super) lag_ms: f64,
-    /// The number of calls above the threshold. Set only if they are too few for a verdict.
-    few_calls: Option<f64>,
-    /// The number of calls that a verdict needs in any case.
-    calls_min: f64,
+    /// Only a few calls lie above this percentile, so one pause may have raised it.
+    is_uncertain: bool,
 }
 
 impl fmt::Display for MissedLatency {
@@ -132,10 +127,6 @@ impl WorkloadReport {
     }
 
     pub(super) fn missed_latencies(&self) -> impl Iterator<Item = MissedLatency> {
-        self.high_latencies().filter(|it| it.few_calls.is_none())
-    }
-
-    fn high_latencies(&self) -> impl Iterator<Item = MissedLatency> {
         let Self { latency, thresholds, .. } = self;
         let lag = self.evidence.generator_lag;
         let calls = latency.count as f64;
@@ -150,41 +141,22 @@ impl WorkloadReport {
         .into_iter()
         .filter_map(move |(name, value_ms, max_ms, lag_ms, one_in)| {
             let max_ms = max_ms.filter(|max| value_ms > *max)?;
-            let slow_calls = (self.histogram.share_above(max_ms) * calls).round();
-            let calls_min = SLOW_CALLS_MIN * one_in;
-            let are_few = calls < calls_min && are_outliers(slow_calls, calls);
-            Some(MissedLatency {
-                name,
-                value_ms,
-                max_ms,
-                lag_ms,
-                few_calls: are_few.then_some(slow_calls),
-                calls_min,
-            })
+            let slow_calls = self.histogram.share_above(max_ms) * calls;
+            let is_uncertain =
+                calls < SLOW_CALLS_MIN * one_in && slow_calls.round() < SLOW_CALLS_MIN;
+            Some(MissedLatency { name, value_ms, max_ms, lag_ms, is_uncertain })
         })
     }
 
-    /// The length of a run that decides all percentiles without a verdict. `None` if there are none.
-    fn seconds_to_decide(&self) -> Option<u64> {
-        let undecided = self.high_latencies().filter(|it| it.few_calls.is_some());
-        undecided.map(|it| self.seconds_for(it.calls_min)).max()
-    }
-
-    fn seconds_for(&self, calls: f64) -> u64 {
-        (DURATION_MARGIN * calls / self.rate).round().max(1.0) as u64
-    }
-
-    /// A line for each percentile that is above its threshold, and gets no verdict.
-    fn doubts(&self) -> impl Iterator<Item = String> {
-        self.high_latencies().filter_map(|it| {
-            let slow = it.few_calls?;
-            Some(format!(
-                "{}: {it}, but the slow calls, {slow} of {}, are too few to judge: undecided below --duration {}s",
-                printable(&self.name),
-                count(self.latency.count),
-                self.seconds_for(it.calls_min)
-            ))
-        })
+    /// Advice for a row that has missed a percentile with only a few slow calls.
+    fn uncertainty(&self) -> Option<String> {
+        let missed = self.missed_latencies().find(|it| it.is_uncertain)?;
+        Some(format!(
+            "{}: its {} rests on only {} calls. A longer run would be more certain.",
+            printable(&self.name),
+            missed.name,
+            count(self.latency.count)
+        ))
     }
 
     pub(super) fn speed_failures(&self) -> Vec<String> {
@@ -251,12 +223,11 @@ impl RunReport {
     pub(crate) fn judged(mut self) -> Self {
         for workload in &mut self.workloads {
             workload.missed_columns = workload.missed_columns();
-            let has_failed = !workload.failures().is_empty();
-            workload.needed_seconds = if has_failed { None } else { workload.seconds_to_decide() };
-            workload.result = if has_failed {
+            workload.reasons = workload.failures();
+            workload.result = if !workload.reasons.is_empty() {
                 RowResult::Failed
-            } else if workload.needed_seconds.is_some() {
-                RowResult::Undecided
+            } else if workload.is_held {
+                RowResult::Held
             } else if workload.latency.count == 0 {
                 RowResult::Idle
             } else {
@@ -293,7 +264,7 @@ impl RunReport {
             self.workloads.iter().filter(|_| self.seconds > 0.0 || self.stopped.is_none())
         {
             let name = printable(&workload.name);
-            findings.extend(workload.doubts());
+            findings.extend(workload.uncertainty());
             if workload.compacted > 0 {
                 let times = count(workload.compacted);
                 findings.push(format!(
@@ -301,16 +272,18 @@ impl RunReport {
                 ));
             }
             match workload.result {
-                RowResult::Ok | RowResult::Undecided => {}
+                RowResult::Ok | RowResult::Held => {}
                 RowResult::Failed => {
-                    reasons.push(format!("{name}: {}", workload.failures().join("; ")))
+                    reasons.push(format!("{name}: {}", workload.reasons.join("; ")))
                 }
                 RowResult::Idle => {
                     findings.push(format!("{name}: nothing was measured in the window"))
                 }
             }
         }
-        if self.seconds > 0.0 && self.workloads.iter().all(|it| it.result == RowResult::Idle) {
+        let is_unmeasured =
+            |it: &WorkloadReport| matches!(it.result, RowResult::Idle | RowResult::Held);
+        if self.seconds > 0.0 && self.has_idle_row() && self.workloads.iter().all(is_unmeasured) {
             reasons.push("no call succeeded".into());
         }
         let passed = reasons.is_empty() && self.stopped.is_none() && self.harm.is_none();
@@ -354,12 +327,10 @@ impl RunReport {
             (Some(Stop::Unreachable), ..) => {
                 format!("stopped after {seconds} s: no member answers")
             }
-            _ if has_passed => match self.needed_run() {
-                Some(run) => format!(
-                    "no threshold fails with {load}, but some are undecided, and need {run}"
-                ),
-                None => format!("all thresholds hold with {load}"),
-            },
+            _ if has_passed && self.has_idle_row() => {
+                format!("no threshold fails with {load}, but some workloads need a longer run")
+            }
+            _ if has_passed => format!("all thresholds hold with {load}"),
             _ if violated.is_some_and(|it| it.is_watch) => {
                 format!("watch guarantees are violated with {load}")
             }
@@ -378,15 +349,8 @@ impl RunReport {
         }
     }
 
-    /// The run that would decide all thresholds, in words. `None` if all are decided.
-    fn needed_run(&self) -> Option<String> {
-        let seconds = self.workloads.iter().filter_map(|it| it.needed_seconds).max();
-        let lacks_events =
-            self.workloads.iter().any(|it| it.is_watch && it.result == RowResult::Idle);
-        match seconds {
-            Some(seconds) => Some(format!("a run of {} s", count(seconds))),
-            None => lacks_events.then(|| "a longer run".to_owned()),
-        }
+    fn has_idle_row(&self) -> bool {
+        self.workloads.iter().any(|it| it.result == RowResult::Idle)
     }
 
     /// The verdict of a search in which this run is the largest that passed.
@@ -395,17 +359,14 @@ impl RunReport {
         let limited_by = failed.and_then(|step| step.verdict.limited_by);
         let at_least = if limit.is_exact() { "" } else { "at least " };
         let mut failure = None;
-        let mut findings = Vec::from_iter(self.workloads.iter().flat_map(WorkloadReport::doubts));
+        let mut findings = Vec::new();
         if let Some(step) = failed {
             let with_load = |text: &String| format!("With {}: {text}", self.load(step.scale));
             failure = step.verdict.reasons.first().or(Some(&step.verdict.summary)).map(with_load);
             findings.extend(step.verdict.findings.iter().map(with_load));
         }
         let end = limit.ended_early.as_ref().map(|why| format!("The search ended early: {why}"));
-        let mut summary = format!("this cluster carries {at_least}{}", self.load(self.scale));
-        if let Some(run) = self.needed_run() {
-            summary += &format!(", but some thresholds are undecided, and need {run}");
-        }
+        let summary = format!("this cluster carries {at_least}{}", self.load(self.scale));
         Verdict {
             passed: true,
             summary,
@@ -414,12 +375,6 @@ impl RunReport {
             findings,
         }
     }
-}
-
-/// Whether one short pause explains the slow calls of a short run.
-fn are_outliers(slow_calls: f64, calls: f64) -> bool {
-    let is_single = slow_calls <= 1.0 && calls >= 2.0;
-    is_single || slow_calls < SLOW_CALLS_MIN && slow_calls <= OUTLIER_SHARE_MAX * calls
 }
 
 /// A line for each of the first outages.
@@ -468,12 +423,11 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn percentile_is_judged_from_enough_calls_or_enough_slow_calls() {
-        for (calls, slow_calls, has_passed) in [
+    fn missed_percentile_fails_with_any_number_of_calls() {
+        for (calls, slow_calls, is_uncertain) in [
+            (1, 1, true),
             (9, 1, true),
-            (9, 2, false),
-            (9, 9, false),
-            (1, 1, false),
+            (100, 2, true),
             (100, 9, true),
             (100, 10, false),
             (1000, 11, false),
@@ -485,25 +439,24 @@ pub(super) mod tests {
                 workload.histogram.record_ns(90_000_000, slow_calls);
                 workload.latency = workload.histogram.summary();
             });
-            assert_eq!(report.verdict.passed, has_passed, "{slow_calls} of {calls}");
-            assert_eq!(report.verdict.findings[0].contains("too few to judge"), has_passed);
+            assert!(!report.verdict.passed, "{slow_calls} of {calls}");
+            assert_eq!(report.verdict.findings[0].contains("A longer run"), is_uncertain);
         }
     }
 
     #[test]
-    fn row_with_too_few_calls_is_undecided_and_names_a_duration() {
-        let report = run(|report| {
-            let workload = &mut report.workloads[0];
-            workload.rate = 10.0;
-            workload.thresholds.p99_ms = Some(250.0);
-            workload.histogram.record_ns(1_000_000, 98);
-            workload.histogram.record_ns(303_000_000, 2);
-            workload.latency = workload.histogram.summary();
-        });
-        assert!(report.verdict.passed);
-        let text = report.report().to_string();
-        assert!(text.contains("undecided, needs 110 s"), "{text}");
-        assert!(text.contains("some are undecided, and need a run of 110 s"), "{text}");
+    fn held_workload_needs_no_calls_but_hides_no_violation() {
+        let held =
+            || WorkloadReport { is_held: true, target_rate: Some(0.0), ..Default::default() };
+        assert!(
+            run(|it| it.workloads = vec![held()]).verdict.summary.starts_with("all thresholds")
+        );
+        let idle = WorkloadReport { target_rate: Some(0.01), ..Default::default() };
+        assert!(!run(|it| it.workloads = vec![held(), idle]).verdict.passed);
+        let violations = [("lost".into(), 1)].into();
+        assert!(
+            !run(|it| it.workloads.push(WorkloadReport { violations, ..held() })).verdict.passed
+        );
     }
 
     #[test]

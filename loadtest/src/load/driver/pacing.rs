@@ -22,6 +22,9 @@ use super::Shape;
 /// Calls that become due at once, at most: a delayed generator catches up in steps.
 const BURST_MAX: u64 = 1 << 20;
 
+/// Longer than any run.
+const NEVER: Duration = Duration::from_hours(100 * 365 * 24);
+
 /// Calls at a given rate.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Schedule {
@@ -42,6 +45,9 @@ impl Schedule {
 
     /// When call number `call` is due, counted from 0.
     fn due_at(&self, call: u64) -> Instant {
+        if self.rate == 0.0 {
+            return self.start + NEVER;
+        }
         let seconds = self.shape.seconds_until(call as f64 / self.rate);
         self.start + Duration::from_nanos((seconds * 1e9).round() as u64)
     }

@@ -116,7 +116,8 @@ impl Profile {
         }
         if !profile.is_scaled() {
             profile.unit = Some("percent of the rates".into());
-            for rate in profile.workloads.iter_mut().filter_map(|it| it.rate.as_mut()) {
+            let paced = profile.workloads.iter_mut().filter(|it| !it.is_held());
+            for rate in paced.filter_map(|it| it.rate.as_mut()) {
                 *rate = Amount { factor: rate.factor / DEFAULT_SCALE as f64, is_scaled: true };
             }
         }
@@ -150,7 +151,7 @@ impl Profile {
     }
 
     fn phase_problem(&self, phase: &Phase, key: &str) -> Option<&'static str> {
-        let has_rates = self.workloads.iter().any(|workload| workload.rate.is_some());
+        let has_rates = self.workloads.iter().any(|it| it.rate.is_some() && !it.is_held());
         match key {
             "load" if !(0.0..=LOAD_MAX).contains(&phase.load?) => Some("is not between 0 and 1000"),
             "load" | "ramp" if !has_rates => {
@@ -255,6 +256,7 @@ mod tests {
         for (rest, expected) in [
             ("rat = 5", "line 4: unknown field `rat`"),
             ("\nrate = -1", "line 5: \"-1\" is not a number"),
+            ("keys = 0", "line 4: \"0\" is not a number"),
             ("rate = '2 * nodes'", "line 4: \"2 * nodes\" is not"),
             ("value_size = '4 bit'", "line 4: not a size"),
             ("distribution = 'zip'", "line 4: unknown variant `zip`"),

@@ -9,7 +9,7 @@ use toml::Value;
 
 use crate::parse;
 
-/// A number above 0 that may grow with the scale of the run.
+/// A number that may grow with the scale of the run. Only a rate may be 0.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Amount {
     pub(super) factor: f64,
@@ -75,6 +75,15 @@ fn parsed<'de, D: Deserializer<'de>, T>(
         other => Err(format!("expected a number or a string, found {}", other.type_str())),
     };
     result.map_err(D::Error::custom)
+}
+
+/// A rate, which may be 0.
+pub(super) fn rate<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Amount>, D::Error> {
+    let amount_or_zero = |text: &str| match text.parse() {
+        Ok(0.0) => Ok(Amount { factor: 0.0, is_scaled: false }),
+        _ => amount(text),
+    };
+    parsed(input, amount_or_zero).map(Some)
 }
 
 /// A duration that may be 0.

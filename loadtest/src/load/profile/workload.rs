@@ -30,6 +30,7 @@ pub(crate) enum Kind {
 pub(crate) struct WorkloadSpec {
     pub(crate) name: String,
     pub(crate) kind: Kind,
+    #[serde(default, deserialize_with = "values::rate")]
     pub(crate) rate: Option<Amount>,
     pub(crate) clients: Option<Amount>,
     /// Replaces the default of `clients` in a search for the limit.
@@ -124,7 +125,7 @@ impl WorkloadSpec {
             "churn" => kind == Leases,
             "hold" => kind == Locks,
             "watchers" => matches!(kind, Put | Txn | Delete | Leases | Watch),
-            "prev_kv" | "watch_thresholds" => self.watchers.is_some() || kind == Watch,
+            "prev_kv" | "watch_thresholds" => self.has_watchers(),
             "scenario" | "streams" => kind == Watch,
             "txn_keys" => matches!(self.scenario, Some(Scenario::Mixed | Scenario::Resume)),
             "cut_every" => self.scenario == Some(Scenario::Resume),
@@ -132,6 +133,15 @@ impl WorkloadSpec {
             "history" => self.scenario == Some(Scenario::Past),
             _ => true,
         }
+    }
+
+    pub(crate) fn has_watchers(&self) -> bool {
+        self.watchers.is_some() || self.kind == Kind::Watch
+    }
+
+    /// Whether it makes no calls, and only keeps its keys, leases, watchers and connections.
+    pub(crate) fn is_held(&self) -> bool {
+        self.rate.is_some_and(|rate| rate.factor == 0.0)
     }
 
     /// Whether all its keys exist throughout the run, so that other workloads can read them.

@@ -66,11 +66,12 @@ impl Workload for JsonWorkload {
 impl Client for JsonClient {
     async fn call(&mut self) -> Result<Done, CallError> {
         let index = self.picker.pick();
-        let key = BASE64_STANDARD.encode(self.keys.key(index));
+        let plain_key = self.keys.key(index);
+        let key = BASE64_STANDARD.encode(&plain_key);
         let (path, body, expected) = match self.operation {
             JsonOperation::Put => {
-                let value =
-                    BASE64_STANDARD.encode(self.values.next(index, &mut self.picker.random));
+                let value = self.values.next(index, &plain_key, &mut self.picker.random);
+                let value = BASE64_STANDARD.encode(value);
                 let body = format!(r#"{{"key":"{key}","value":"{value}"}}"#);
                 ("/v3/kv/put", body, r#""revision":"#)
             }

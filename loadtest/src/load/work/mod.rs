@@ -1,5 +1,6 @@
 //! The workloads: what each call does.
 
+mod checksum;
 pub(crate) mod empty;
 pub(crate) mod json;
 pub(crate) mod kv;
@@ -10,6 +11,7 @@ mod revision;
 mod values;
 pub(crate) mod watch;
 
+pub(crate) use checksum::ValueCheck;
 pub(crate) use values::Values;
 
 use super::driver::Measured;

@@ -115,12 +115,9 @@ impl RenewalClient {
             }
         }
         leases.grant(&self.channel, index).await?;
-        let put = PutRequest {
-            key: keys.key(index as u64),
-            value: values.next(index as u64, &mut self.random),
-            lease: leases.id(index),
-            ..PutRequest::default()
-        };
+        let key = keys.key(index as u64);
+        let value = values.next(index as u64, &key, &mut self.random);
+        let put = PutRequest { key, value, lease: leases.id(index), ..PutRequest::default() };
         let response = self.channel.call(&put).await.inspect_err(|_| {
             // The next call for this lease puts the key.
             leases.forget(index);

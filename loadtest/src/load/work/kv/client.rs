@@ -11,7 +11,7 @@ use castd_proto::etcdserverpb::{
 use rand::RngExt;
 use tonic::Code;
 
-use super::requests::{mod_revision, next_page, op, update_request};
+use super::requests::{mod_revision, next_page, op, read_of, update_request};
 use super::{KvState, KvWorkload, Operation};
 use crate::client::{CallError, Channel, Violation};
 use crate::load::driver::{Client, Done};
@@ -131,11 +131,12 @@ impl KvClient {
         Ok(Done::keys(keys.len() as u64))
     }
 
-    fn put_request(&mut self, key: u64) -> PutRequest {
+    fn put_request(&mut self, index: u64) -> PutRequest {
         let KvWorkload { values, options, .. } = &self.state.workload;
-        let value = values.next(key, &mut self.picker.random);
-        let lease = options.leases.as_ref().map_or(0, |leases| leases.id(leases.of_key(key)));
-        PutRequest { key: self.state.table.key(key), value, lease, ..PutRequest::default() }
+        let key = self.state.table.key(index);
+        let value = values.next(index, &key, &mut self.picker.random);
+        let lease = options.leases.as_ref().map_or(0, |leases| leases.id(leases.of_key(index)));
+        PutRequest { key, value, lease, ..PutRequest::default() }
     }
 
     async fn delete(&mut self) -> Result<Done, CallError> {
@@ -157,10 +158,9 @@ impl KvClient {
         let put = self.put_request(key);
         let KvWorkload { values, revisions, .. } = self.workload();
         let last_seen = revisions[key as usize].load(Ordering::Relaxed);
-        let value = put.value.clone();
-        let response = self.channel.call(&update_request(put, last_seen)).await?;
+        let response = self.channel.call(&update_request(put.clone(), last_seen)).await?;
         if response.succeeded {
-            values.record_put(&value, response.header);
+            values.record_put(&put.value, response.header);
         }
         self.check_revision(response.header)?;
         let revision = mod_revision(&response)?;
@@ -169,6 +169,9 @@ impl KvClient {
             return Err(Violation::WriteLost.into());
         }
         revisions[key as usize].fetch_max(revision, Ordering::Relaxed);
+        if let Some(read) = read_of(&response) {
+            values.check_read(Some(&put.key), &read.kvs)?;
+        }
         Ok(Done { kind: usize::from(!response.succeeded), keys: 1 })
     }
 
@@ -219,6 +222,10 @@ impl KvClient {
         // With `--experimental-leasing-prefix`, etcd's proxy has old headers for single keys.
         if !request.serializable && !request.range_end.is_empty() {
             self.check_revision(response.header)?;
+        }
+        if !request.keys_only {
+            let single_key = request.range_end.is_empty().then_some(&request.key[..]);
+            self.workload().values.check_read(single_key, &response.kvs)?;
         }
         let has_pairs = response.kvs.len() as i64 >= response.count.min(request.limit.max(1));
         let count = if request.count_only || has_pairs { response.count } else { 0 };

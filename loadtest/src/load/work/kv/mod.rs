@@ -108,7 +108,7 @@ impl KvWorkload {
         watchers: Option<&Watchers>,
     ) -> Result<Outcome, LoadError> {
         if self.options.prefills {
-            prefill(&self.keys, &self.values, plan)?;
+            prefill_with_leases(&self.keys, &self.values, self.options.leases.clone(), plan)?;
         }
         if self.operation == Operation::Update {
             // Without the current mod revisions, the first update of each key would be a conflict.

@@ -38,11 +38,16 @@ pub(super) fn mod_revision(response: &TxnResponse) -> Result<i64, CallError> {
         let header = response.header.as_ref().ok_or_else(|| invalid("txn without a header"))?;
         return Ok(header.revision);
     }
-    match response.responses.first().and_then(|op| op.response.as_ref()) {
-        Some(Response::ResponseRange(range)) => {
-            Ok(range.kvs.first().map_or(0, |kv| kv.mod_revision))
-        }
-        _ => Err(invalid("txn without the range of its failure branch")),
+    let read = read_of(response);
+    let read = read.ok_or_else(|| invalid("txn without the range of its failure branch"))?;
+    Ok(read.kvs.first().map_or(0, |kv| kv.mod_revision))
+}
+
+/// The read of an update whose key had changed.
+pub(super) fn read_of(response: &TxnResponse) -> Option<&RangeResponse> {
+    match response.responses.first()?.response.as_ref()? {
+        Response::ResponseRange(range) => Some(range),
+        _ => None,
     }
 }
 

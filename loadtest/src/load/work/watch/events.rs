@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::BufMut;
 use serde::Serialize;
 
 use super::revisions::Deletions;
@@ -11,7 +11,7 @@ use super::tracker::WatcherKind;
 use crate::client::Event;
 use crate::load::keys::KeyTable;
 
-const STAMP_BYTES: usize = 16;
+pub(in super::super) const STAMP_BYTES: usize = 16;
 
 /// The beginning of each value: identifies the put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,13 +26,13 @@ pub(super) struct Stamp {
 
 impl Stamp {
     /// A value as long as `letters`, or as the stamp.
-    pub(super) fn to_value(self, letters: &[u8]) -> Bytes {
-        let mut value = BytesMut::with_capacity(letters.len().max(STAMP_BYTES));
+    pub(super) fn to_value(self, letters: &[u8]) -> Vec<u8> {
+        let mut value = Vec::with_capacity(letters.len().max(STAMP_BYTES));
         value.put_u32(self.key);
         value.put_u32(self.number);
         value.put_u64(self.sent_ns);
         value.put_slice(letters.get(STAMP_BYTES..).unwrap_or_default());
-        value.freeze()
+        value
     }
 
     /// The stamp of a value; `None` if it is too short for one.
@@ -168,6 +168,9 @@ pub(crate) struct Violations {
     pub(super) unexpected: u64,
     pub(super) falsified: u64,
     pub(super) behind_progress: u64,
+    /// Only `run` checks values, and its report has other fields.
+    #[serde(skip)]
+    pub(super) wrong_values: u64,
 }
 
 impl std::ops::AddAssign for Violations {
@@ -179,6 +182,7 @@ impl std::ops::AddAssign for Violations {
         self.unexpected += other.unexpected;
         self.falsified += other.falsified;
         self.behind_progress += other.behind_progress;
+        self.wrong_values += other.wrong_values;
     }
 }
 
@@ -379,7 +383,13 @@ mod tests {
         let table = KeySpace::new("", 100).unwrap().table();
         let value = Stamp { key, number: number.unwrap_or(0), sent_ns: 0 }.to_value(&[]);
         let key = table.key(key.into());
-        let event = Event { is_put: number.is_some(), key: &key, value: &value, mod_revision };
+        let event = Event {
+            is_put: number.is_some(),
+            key: &key,
+            value: &value,
+            mod_revision,
+            previous: None,
+        };
         log.record(&event, &table, true) != Recorded::Rejected
     }
 

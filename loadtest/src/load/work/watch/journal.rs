@@ -5,13 +5,13 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::events::{Numbering, Stamp, WriteLog};
 use super::phases::Phases;
 use super::revisions::PutRevisions;
 use crate::client::CallError;
+use crate::load::work::ValueCheck;
 
 /// How often a waiting writer checks the watchers' lag.
 const LAG_POLL: Duration = Duration::from_millis(1);
@@ -51,11 +51,12 @@ pub(crate) struct Journal {
     pub(super) put_revisions: PutRevisions,
     /// Puts that the watchers may lag behind before the writers wait.
     pub(super) lag_max: Option<u64>,
+    pub(super) value_check: Option<ValueCheck>,
 }
 
 impl Journal {
     /// The value of the next put of a key: `letters`, whose beginning is replaced.
-    pub(crate) fn stamp(&self, key: u64, letters: &[u8]) -> Bytes {
+    pub(crate) fn stamp(&self, key: u64, letters: &[u8]) -> Vec<u8> {
         let key = key as u32;
         let number = self.logs.lock()[self.numbering.log_of(key)].next_number();
         Stamp { key, number, sent_ns: self.phases.now() }.to_value(letters)

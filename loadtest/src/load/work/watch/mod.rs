@@ -25,6 +25,7 @@ mod scenario;
 mod stream;
 mod tracker;
 
+pub(super) use events::STAMP_BYTES;
 pub(crate) use journal::Journal;
 pub(crate) use report::{COMPACTED, LATE, WatchReport};
 pub(crate) use run::{Watchers, measure_watched};

@@ -129,6 +129,7 @@ impl WatchReport {
             unexpected,
             falsified,
             behind_progress,
+            wrong_values,
         } = self.violations;
         let all = [
             (Violation::EventMissing, missing),
@@ -138,6 +139,7 @@ impl WatchReport {
             (Violation::EventUnexpected, unexpected),
             (Violation::EventFalsified, falsified),
             (Violation::EventBehindProgress, behind_progress),
+            (Violation::ValueWrong, wrong_values),
         ];
         all.into_iter()
             .filter(|(_, count)| *count > 0)

@@ -90,6 +90,7 @@ impl Watchers {
             logs: Mutex::new(logs.collect()),
             put_revisions: PutRevisions::default(),
             lag_max: options.lag_max,
+            value_check: options.value_check.clone(),
         };
         let journal = Arc::new(journal);
         Self { options: options.clone(), keys, plan, groups, journal, leases: None }

@@ -10,6 +10,7 @@ use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 
 use crate::load::keys::KeySpace;
+use crate::load::work::ValueCheck;
 use crate::load::work::kv::Operation;
 use crate::parse::{duration, size};
 
@@ -84,6 +85,9 @@ pub(crate) struct WatchOptions {
     /// Events contain the previous value.
     #[arg(skip)]
     pub(crate) prev_kv: bool,
+    /// Checks the values of the events.
+    #[arg(skip)]
+    pub(crate) value_check: Option<ValueCheck>,
     /// All connections go to the first endpoint, until they fail over.
     #[arg(skip)]
     pub(crate) starts_at_first_endpoint: bool,
@@ -108,6 +112,7 @@ impl Default for WatchOptions {
             key_prefix: "watch/".into(),
             is_confined: false,
             prev_kv: false,
+            value_check: None,
             starts_at_first_endpoint: false,
         }
     }

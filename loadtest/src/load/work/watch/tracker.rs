@@ -10,10 +10,11 @@ use std::sync::atomic::Ordering;
 use super::Journal;
 use super::events::{EventLog, Recorded};
 use super::phases::{AFTER, PHASES, Phases};
-use crate::client::{CallError, WatchResponse};
+use crate::client::{CallError, Event, WatchResponse};
 use crate::load::driver::Meter;
 use crate::load::keys::KeyTable;
 use crate::load::latency::Latencies;
+use crate::load::work::ValueCheck;
 
 /// Whether a watcher stops reading in phase [`STOPPED`](super::phases::STOPPED).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -238,6 +239,9 @@ impl Tracker {
             if event.mod_revision <= self.revision_before {
                 continue;
             }
+            if let Some(check) = &self.journal.value_check {
+                watcher.log.violations.wrong_values += count_wrong_values(check, &event)?;
+            }
             let recorded = watcher.log.record(&event, &self.table, std::mem::take(&mut is_first));
             chunk.deletions += u64::from(recorded == Recorded::Delete);
             let Recorded::Put(stamp) = recorded else { continue };
@@ -275,6 +279,15 @@ impl Tracker {
     }
 }
 
+/// Counts the event's value and its previous value.
+fn count_wrong_values(check: &ValueCheck, event: &Event<'_>) -> Result<u64, CallError> {
+    let is_wrong = event.is_put && !check.is_right(event.key, event.value);
+    let is_previous_wrong = event
+        .previous()?
+        .is_some_and(|old| old.key != event.key || !check.is_right(old.key, old.value));
+    Ok(u64::from(is_wrong) + u64::from(is_previous_wrong))
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::events::{Numbering, Stamp};
@@ -306,6 +319,7 @@ mod tests {
                 logs: Default::default(),
                 put_revisions: Default::default(),
                 lag_max: None,
+                value_check: None,
             };
             let tracker = Tracker::new(Arc::new(journal), keys.table(), 0, Meter::default());
             assert_eq!([0, 1].map(|_| tracker.add(0..1, kind)), [0, 1]);
@@ -324,7 +338,7 @@ mod tests {
         fn event(&self, watch_id: i64, number: u32, mod_revision: i64) -> Encoded {
             let stamp = Stamp { key: 0, number, sent_ns: self.tracker.journal.phases.now() };
             let key = self.tracker.table.key(0);
-            let value = stamp.to_value(&[0; 30]);
+            let value = stamp.to_value(&[0; 30]).into();
             let kv = KeyValue { key, value, mod_revision, ..KeyValue::default() };
             let event = Event { kv: Some(kv), ..Event::default() };
             Encoded { watch_id, events: vec![event], ..Encoded::default() }
