@@ -39,6 +39,11 @@ pub(crate) enum LoadError {
          left with `loadtest clean`"
     )]
     PrefixInUse(String),
+    #[error(
+        "stopped to stay below the quota of {0}: write less, or free space with a compaction and \
+         `etcdctl defrag`"
+    )]
+    QuotaReached(String),
     #[error("{source}\nHint: {hint}")]
     Hinted { source: Box<LoadError>, hint: String },
     #[error("interrupted")]

@@ -9,14 +9,23 @@ use clap::Args;
 
 use super::connection::ConnectionArgs;
 use crate::client::Endpoint;
+use crate::commands::run::{Guarded, Settings, within_quota};
 use crate::error::LoadError;
+use crate::format::printable;
 use crate::interrupt;
 use crate::load::driver::{COUNTED_DURATION_MAX, Plan};
 use crate::load::work::Outcome;
-use crate::parse::{default_threads, duration, rate, size};
-use crate::report::{Output, Progress, SingleReport};
+use crate::parse::{bytes, default_threads, duration, rate, size};
+use crate::report::{Output, Progress, SingleReport, Stop};
 
 const DEFAULT_DURATION: Duration = Duration::from_secs(10);
+
+/// Whether a workload can fill the quota.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    Read,
+    Write,
+}
 
 /// Where the load goes, and how much it is.
 #[derive(Debug, Clone, Args)]
@@ -56,6 +65,12 @@ pub(crate) struct LoadArgs {
     /// More failed calls than this make the exit status 1. So does any broken guarantee.
     #[arg(long, default_value = "0")]
     max_errors: u64,
+    /// The quota to stay below. Required for writes if a member does not state its own.
+    #[arg(long, value_name = "SIZE", value_parser = bytes)]
+    quota: Option<u64>,
+    /// Where each endpoint serves /metrics, if its status lacks the quota [default: at the endpoint].
+    #[arg(long, value_name = "URLS", value_delimiter = ',')]
+    metrics_urls: Vec<String>,
     /// Print one line of JSON instead of a table.
     #[arg(long)]
     json: bool,
@@ -74,7 +89,8 @@ impl LoadArgs {
     pub(super) fn run(
         &self,
         name: &str,
-        work: impl FnOnce(&Plan) -> Result<Outcome, LoadError>,
+        access: Access,
+        work: impl FnOnce(&Plan) -> Result<Outcome, LoadError> + Send,
     ) -> Result<bool, LoadError> {
         let plan = self.plan()?;
         interrupt::catch()?;
@@ -88,9 +104,18 @@ impl LoadArgs {
             let progress = is_shown.then(|| {
                 Progress::show(vec![(name.to_owned(), plan.meter.clone())], plan.connecting.clone())
             });
-            let result =
-                SingleReport::from(work(&plan).map_err(|error| self.connection.explain(error))?);
+            let guarded = match access {
+                Access::Write => within_quota(&self.guard_settings(&plan)?, &plan, work),
+                Access::Read => work(&plan).map(|result| Guarded { result, full_member: None }),
+            };
             drop(progress);
+            let Guarded { result, full_member } =
+                guarded.map_err(|error| self.connection.explain(error))?;
+            let mut result = SingleReport::from(result);
+            if let Some(member) = full_member {
+                errln!("loadtest: {}", LoadError::QuotaReached(printable(&member)));
+                result.stopped = Some(Stop::Quota);
+            }
             if result.unsent > 0 && self.total.is_none() {
                 errln!("loadtest: {} calls of --rate could not be sent", result.unsent);
             }
@@ -102,9 +127,18 @@ impl LoadArgs {
             {
                 errln!("Hint: {hint}");
             }
-            let has_passed =
-                result.broken_guarantees() == 0 && result.failures() <= self.max_errors;
-            Ok(result.report(name, has_passed && !interrupt::is_requested()))
+            let is_sound = result.broken_guarantees() == 0 && result.failures() <= self.max_errors;
+            let is_complete = result.stopped.is_none() && !interrupt::is_requested();
+            Ok(result.report(name, is_sound && is_complete))
+        })
+    }
+
+    fn guard_settings(&self, plan: &Plan) -> Result<Settings, LoadError> {
+        Ok(Settings {
+            endpoints: plan.endpoints.clone(),
+            metrics_urls: self.connection.resolve(&self.metrics_urls)?,
+            quota_bytes: self.quota,
+            ..Settings::default()
         })
     }
 

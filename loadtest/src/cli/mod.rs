@@ -80,7 +80,7 @@ fn help_template() -> String {
         let name = command.get_name();
         template += match name {
             "run" => "\nCommands to test your cluster:\n",
-            "put" => "\nSingle workloads, for disposable servers:\n",
+            "put" => "\nSingle workloads, for test servers:\n",
             "compare" => "\nCommands that start their own servers:\n",
             _ => "",
         };

@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use castd_common::errln;
 use clap::{Args, Subcommand};
 
-use super::load::LoadArgs;
+use super::load::{Access, LoadArgs};
 use crate::error::LoadError;
 use crate::load::driver::{Workload, measure};
 use crate::load::keys::{Distribution, KeySpace};
@@ -15,9 +15,12 @@ use crate::load::work::kv::{KvOptions, KvWorkload, Operation};
 use crate::load::work::watch::{Scenario, WatchOptions, Watchers};
 use crate::parse::{share, size, value_bytes};
 
+/// Not below the prefix of `run`, which must be empty.
+const DEFAULT_KEY_PREFIX: &str = "loadtest/";
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum SingleCommand {
-    /// Put keys. Overwrites keys and leaves them.
+    /// Put keys. Leaves the keys.
     Put {
         /// Put each key once, in order, and then end.
         #[arg(long, conflicts_with_all = ["total", "duration", "warmup", "rate"])]
@@ -37,7 +40,7 @@ pub(crate) enum SingleCommand {
         #[command(flatten)]
         load: LoadArgs,
     },
-    /// Put keys, then read single keys, pages or counts. Overwrites keys and leaves them.
+    /// Put keys, then read single keys, pages or counts. Leaves the keys.
     Range {
         /// Allow stale results.
         #[arg(long)]
@@ -59,7 +62,7 @@ pub(crate) enum SingleCommand {
         #[command(flatten)]
         load: LoadArgs,
     },
-    /// Update keys in transactions, as Kubernetes does. Overwrites keys and leaves them.
+    /// Update keys in transactions, as Kubernetes does. Leaves the keys.
     Txn {
         /// Do not put the keys first: they exist.
         #[arg(long)]
@@ -69,7 +72,7 @@ pub(crate) enum SingleCommand {
         #[command(flatten)]
         load: LoadArgs,
     },
-    /// Get and put keys. Overwrites keys and leaves them.
+    /// Get and put keys. Leaves the keys.
     Mixed {
         /// Share of gets, from 0 to 1.
         #[arg(long, value_parser = share, default_value = "0.9")]
@@ -85,7 +88,7 @@ pub(crate) enum SingleCommand {
         #[command(flatten)]
         load: LoadArgs,
     },
-    /// Put each key once, as fast as possible. Overwrites keys and leaves them.
+    /// Put each key once, as fast as possible. Leaves the keys.
     Fill {
         /// Puts in each transaction; 1 for plain puts.
         #[arg(long, default_value = "100")]
@@ -95,7 +98,7 @@ pub(crate) enum SingleCommand {
         #[command(flatten)]
         load: LoadArgs,
     },
-    /// Put and watch keys, and check every event. Overwrites keys and leaves them.
+    /// Put and watch keys, and check every event. Leaves the keys.
     Watch {
         #[command(flatten)]
         options: WatchOptions,
@@ -115,10 +118,10 @@ pub(crate) struct KeyArgs {
     /// Number of keys (k and m allowed).
     #[arg(long, value_parser = size, default_value = "10000")]
     keys: u64,
-    /// What every key starts with. A number with leading zeros follows.
-    #[arg(long, default_value = "")]
-    key_prefix: String,
-    /// Size of a key with its prefix [default: 8, or as many bytes as are needed].
+    /// What every key starts with. A number with leading zeros follows [default: loadtest/].
+    #[arg(long)]
+    key_prefix: Option<String>,
+    /// Size of a key with its prefix [default: 17; with --key-prefix 8, or as many bytes as are needed].
     #[arg(long)]
     key_size: Option<usize>,
     /// Which keys the calls use.
@@ -176,18 +179,26 @@ impl SingleCommand {
                     ));
                 }
                 warn_of_writes(&format!("keys that start with {:?}", options.key_prefix));
-                load.run("watch", |plan| {
+                load.run("watch", Access::Write, |plan| {
                     Watchers::of_puts(&options, plan)?.run(Values::new(value_size), plan)
                 })
             }
             Self::Empty(load) => {
-                load.run("empty", |plan| Ok(measure(&EmptyWorkload, plan)?.into()))
+                load.run("empty", Access::Read, |plan| Ok(measure(&EmptyWorkload, plan)?.into()))
             }
         }
     }
 }
 
 impl KeyArgs {
+    fn key_space(&self) -> Result<KeySpace, LoadError> {
+        let prefix = self.key_prefix.as_deref().unwrap_or(DEFAULT_KEY_PREFIX);
+        let keys = KeySpace::new(prefix, self.keys)?;
+        // The default keys do not depend on --keys, so that `get` finds those of a larger `fill`.
+        let is_default = self.key_prefix.is_none() && self.key_size.is_none();
+        if is_default { Ok(keys) } else { keys.with_key_bytes(self.key_size) }
+    }
+
     fn run(
         &self,
         name: &str,
@@ -195,7 +206,7 @@ impl KeyArgs {
         options: KvOptions,
         load: &LoadArgs,
     ) -> Result<bool, LoadError> {
-        let keys = KeySpace::new(&self.key_prefix, self.keys)?.with_key_bytes(self.key_size)?;
+        let keys = self.key_space()?;
         let prefills = options.prefills;
         let workload = KvWorkload::new(operation, keys.clone(), Values::new(self.value_size))
             .with_options(KvOptions { distribution: self.order, ..options });
@@ -205,7 +216,8 @@ impl KeyArgs {
                 [0, self.keys - 1].map(|index| keys.key(index).escape_ascii().to_string());
             warn_of_writes(&format!("the keys {first} to {last}"));
         }
-        let has_passed = load.run(name, |plan| workload.run(plan, None))?;
+        let access = if writes { Access::Write } else { Access::Read };
+        let has_passed = load.run(name, access, |plan| workload.run(plan, None))?;
         if !has_passed && !writes {
             errln!("loadtest: this command needs the keys of `loadtest fill`");
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Report, WorkloadReport, add_counts, build_note, field_list};
+use super::{Report, Stop, WorkloadReport, add_counts, build_note, field_list};
 use crate::load::driver::{Measured, Meter};
 use crate::load::latency::LatencySummary;
 use crate::load::usage::{Memory, us_per};
@@ -16,6 +16,9 @@ use crate::load::work::watch::WatchReport;
 pub(crate) struct SingleReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     note: Option<String>,
+    /// Set if the guard of the quota has ended the workload early.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) stopped: Option<Stop>,
     pub(crate) endpoints: Vec<String>,
     /// Calls a second that were due; only in the open loop.
     pub(crate) target_rate: Option<f64>,
@@ -96,6 +99,7 @@ impl From<Outcome> for SingleReport {
         });
         Self {
             note: build_note(),
+            stopped: None,
             endpoints: plan.endpoints.iter().map(ToString::to_string).collect(),
             target_rate: plan.rate,
             clients: plan.clients,

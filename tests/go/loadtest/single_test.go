@@ -72,3 +72,50 @@ func TestEachWatchScenarioReceivesItsEvents(t *testing.T) {
 		s.Kill(t)
 	}
 }
+
+func TestSingleCommandsSpareOtherKeysAndTheQuota(t *testing.T) {
+	onBoth(t, func(t *testing.T, s *harness.Server) {
+		addData(t, s)
+		client, ctx := s.Client(t), harness.Context(t, patience)
+		single := func(command string) *process { return start(t, nil, command+" --endpoints", s.URL()) }
+		single("fill --keys 1000").exit(0)
+		single("get --keys 10 --total 50").exit(0)
+		watch := single("watch --scenario mixed --watchers 20 --keys 20 --rate 50 --duration 2s")
+		single("put --keys 10 --rate 50 --duration 2s").exit(0)
+		watch.exit(0)
+		start(t, variables(s), "run --duration 300ms", profile(t, `name = "a", kind = "put", rate = 10`)).exit(0)
+
+		contains(t, single("put --value-size 100k --duration 1h --json").exit(1), `"stopped":"quota"`, "below the quota")
+		for _, command := range []string{"fill", "txn", "mixed", "range", "watch"} {
+			contains(t, single(command+" --value-size 100k --keys 1000 --quota 1MB").exit(2), "its quota")
+		}
+		single("get --keys 10 --total 50 --quota 1MB").exit(0)
+		for _, key := range []string{"00000000", "watch/00000000"} {
+			theirs, err := client.Get(ctx, key)
+			harness.Fatal(t, err)
+			harness.Equal(t, key, string(theirs.Kvs[0].Value), "theirs")
+		}
+		_, err := client.Put(ctx, "next", "value")
+		harness.Fatal(t, err)
+	}, "--quota-backend-bytes=16000000")
+}
+
+func TestSingleCommandOutlastsARestart(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t)
+	put := start(t, nil, "put --rate 50 --duration 1h --endpoints", s.URL())
+	waitForPuts := func() {
+		before := s.Metric(t, "etcd_mvcc_put_total")
+		harness.Eventually(t, patience, "puts", func() error {
+			if s.Metric(t, "etcd_mvcc_put_total") < before+10 {
+				return harness.ErrNotYet
+			}
+			return nil
+		})
+	}
+	waitForPuts()
+	s.Kill(t)
+	s.Restart(t)
+	waitForPuts()
+	put.interrupt().exit(1)
+}

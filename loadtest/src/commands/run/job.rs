@@ -355,7 +355,6 @@ fn watch_options(
     value_check: &ValueCheck,
 ) -> Option<WatchOptions> {
     let usual = WatchOptions {
-        is_confined: true,
         prev_kv: spec.prev_kv,
         value_check: Some(value_check.clone()),
         ..WatchOptions::default()

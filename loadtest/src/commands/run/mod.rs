@@ -12,6 +12,7 @@
 //! | [`sandbox`] | the run's keys and leases, and their removal |
 //! | [`preflight`], [`aftermath`], [`compaction`] | what is checked before the first write, and after the clean-up; `--compact` |
 //! | [`monitor`], [`member`], [`resources`] | the members, and the room that they have |
+//! | [`quota`] | the guard of the quota alone, for single commands |
 //! | [`metrics`], [`sample`], [`outages`] | their metrics, and when they do not answer |
 //! | [`verdict`], [`cause`], [`slow_calls`] | whether a run has passed; what limited it; when it was slow |
 
@@ -25,6 +26,7 @@ mod metrics;
 mod monitor;
 mod outages;
 mod preflight;
+mod quota;
 mod resources;
 mod sample;
 mod sandbox;
@@ -34,6 +36,7 @@ mod verdict;
 
 pub(crate) use compaction::compact_every;
 pub(crate) use limit::find_limit;
+pub(crate) use quota::{Guarded, within_quota};
 pub(crate) use sandbox::{DEFAULT_PREFIX, clean};
 pub(crate) use trial::run;
 pub(crate) use verdict::{STALL_SECONDS_MIN, UNSENT_SHARE_MAX};

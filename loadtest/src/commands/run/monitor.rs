@@ -52,6 +52,31 @@ impl Monitor {
         endpoints: &[Endpoint],
         settings: &Settings,
     ) -> Result<Self, LoadError> {
+        let mut monitor = Self::connect(endpoints, settings).await?;
+        let unseen = monitor.all().filter_map(|member| describe_unseen(member, &member.unseen()));
+        monitor.unseen.extend(Vec::from_iter(unseen));
+        monitor.with_first_budget()
+    }
+
+    /// As [`Monitor::new`], but only the quota limits the budget.
+    pub(super) async fn of_quota(settings: &Settings) -> Result<Self, LoadError> {
+        let mut monitor = Self::connect(&settings.endpoints, settings).await?;
+        for member in monitor.all() {
+            member.rooms.borrow_mut().retain(|resource, _| *resource == Resource::Quota);
+        }
+        let without_quota = monitor.all().filter(|member| member.rooms.borrow().is_empty());
+        let unseen = without_quota.filter_map(|member| describe_unseen(member, &[Resource::Quota]));
+        monitor.unseen.extend(Vec::from_iter(unseen));
+        monitor.with_first_budget()
+    }
+
+    fn with_first_budget(self) -> Result<Self, LoadError> {
+        self.check_room()?;
+        self.update_budget();
+        Ok(self)
+    }
+
+    async fn connect(endpoints: &[Endpoint], settings: &Settings) -> Result<Self, LoadError> {
         let mut unseen = Vec::new();
         let list =
             Session::new(endpoints, 0, CALL_TIMEOUT).call_any(&MemberListRequest::default()).await;
@@ -89,8 +114,7 @@ impl Monitor {
             ));
         }
         let others: Vec<Member> = others.into_iter().flatten().collect();
-        unseen.extend(members.iter().chain(&others).filter_map(describe_unseen));
-        let monitor = Self {
+        Ok(Self {
             members,
             others,
             backends,
@@ -99,10 +123,7 @@ impl Monitor {
             demands: Vec::new(),
             generators: Cell::new(1),
             scarcest: RefCell::default(),
-        };
-        monitor.check_room()?;
-        monitor.update_budget();
-        Ok(monitor)
+        })
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Member> {
@@ -184,8 +205,13 @@ impl Monitor {
 
     /// Keeps the budget up to date. Never returns.
     pub(super) async fn guard(&self) {
-        let sizes = join_all(self.all().map(|member| self.guard_size(member)));
-        tokio::join!(sizes, join_all(self.all().map(|member| self.guard_metrics(member))));
+        let metrics = join_all(self.all().map(|member| self.guard_metrics(member)));
+        tokio::join!(self.guard_sizes(), metrics);
+    }
+
+    /// As [`Monitor::guard`], for the quota alone.
+    pub(super) async fn guard_sizes(&self) {
+        join_all(self.all().map(|member| self.guard_size(member))).await;
     }
 
     async fn guard_size(&self, member: &Member) {
@@ -363,8 +389,8 @@ async fn find(
     join_all(attempts).await.into_iter().flatten().find(|member| member.id == Some(listed.id))
 }
 
-fn describe_unseen(member: &Member) -> Option<String> {
-    let names: Vec<&str> = member.unseen().into_iter().map(Resource::name).collect();
+fn describe_unseen(member: &Member, unseen: &[Resource]) -> Option<String> {
+    let names: Vec<&str> = unseen.iter().map(|resource| resource.name()).collect();
     (!names.is_empty()).then(|| {
         format!("Not guarded, as {} does not report it: {}.", member.endpoint, names.join(", "))
     })

@@ -76,7 +76,7 @@ pub(crate) fn run(
 }
 
 /// A closed terminal must not prevent the clean-up or the report.
-fn warn(text: &str) {
+pub(super) fn warn(text: &str) {
     let _ = writeln!(std::io::stderr(), "loadtest: {}", printable(text));
 }
 

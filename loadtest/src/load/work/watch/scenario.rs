@@ -14,9 +14,6 @@ use crate::load::work::ValueCheck;
 use crate::load::work::kv::Operation;
 use crate::parse::{duration, size};
 
-/// End of a range without an end.
-const OPEN_END: &[u8] = b"\0";
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Scenario {
@@ -77,11 +74,8 @@ pub(crate) struct WatchOptions {
     #[arg(long, value_parser = duration, default_value = "10s")]
     pub(crate) grace: Duration,
     /// What every key starts with.
-    #[arg(long, default_value = "watch/")]
+    #[arg(long, default_value = "loadtest/w")]
     pub(crate) key_prefix: String,
-    /// No watched range extends beyond the keys, because other keys belong to other clients.
-    #[arg(skip)]
-    pub(crate) is_confined: bool,
     /// Events contain the previous value.
     #[arg(skip)]
     pub(crate) prev_kv: bool,
@@ -109,8 +103,7 @@ impl Default for WatchOptions {
             lag_max: None,
             patience: Duration::from_secs(300),
             grace: Duration::from_secs(10),
-            key_prefix: "watch/".into(),
-            is_confined: false,
+            key_prefix: "loadtest/w".into(),
             prev_kv: false,
             value_check: None,
             starts_at_first_endpoint: false,
@@ -166,13 +159,6 @@ impl WatchedRange {
         Self { key: keys.key(index), range_end: Bytes::new(), keys: indexes(index, index + 1) }
     }
 
-    /// Replaces an open end by the end of `keys`.
-    pub(super) fn confine(&mut self, keys: &KeySpace) {
-        if self.range_end == OPEN_END {
-            self.range_end = keys.range().1;
-        }
-    }
-
     fn all(keys: &KeySpace) -> Self {
         let (key, range_end) = keys.range();
         Self { key, range_end, keys: indexes(0, keys.count()) }
@@ -196,9 +182,9 @@ impl WatchedRange {
         Self { key: keys.key(first), range_end: keys.key(end), keys: indexes(first, end) }
     }
 
-    /// All keys from `first` on.
-    fn open(keys: &KeySpace, first: u64) -> Self {
-        let range_end = Bytes::from_static(OPEN_END);
+    /// The keys from `first` on. The range has an end, because later keys belong to other clients.
+    fn rest(keys: &KeySpace, first: u64) -> Self {
+        let (_, range_end) = keys.range();
         Self { key: keys.key(first), range_end, keys: indexes(first, keys.count()) }
     }
 
@@ -211,7 +197,7 @@ impl WatchedRange {
         // Without all digits of the largest index a prefix contains every key.
         let digits_max = (count - 1).max(1).ilog10() as usize + 1;
         match watcher % 10 {
-            0 if watcher == 0 => Self::open(keys, index),
+            0 if watcher == 0 => Self::rest(keys, index),
             0 => Self::prefix(keys, index, random.random_range(1..=digits_max)),
             1 | 2 => Self::prefix(keys, index, 1),
             3 if count > 1 => {
@@ -241,7 +227,6 @@ mod tests {
     fn is_in(range: &WatchedRange, key: &Bytes) -> bool {
         match &range.range_end[..] {
             b"" => *key == range.key,
-            OPEN_END => *key >= range.key,
             end => *key >= range.key && &key[..] < end,
         }
     }
@@ -270,7 +255,7 @@ mod tests {
         let all: Vec<_> = (0..1000).map(|watcher| WatchedRange::mixed(&keys, watcher)).collect();
         let count =
             |is: &dyn Fn(&WatchedRange) -> bool| all.iter().filter(|range| is(range)).count();
-        assert_eq!(count(&|range| range.range_end == OPEN_END), 1);
+        assert_eq!(count(&|range| range.range_end == keys.range().1), 1);
         assert!(count(&|range| range.range_end.is_empty()) > 500);
         for length in [7, 8, 9] {
             let is_prefix = |r: &WatchedRange| !r.range_end.is_empty() && r.key.len() == length;

@@ -165,10 +165,7 @@ impl StreamThread<'_> {
         let mut requests = Vec::new();
         let mut end = 0;
         for watcher in (number..group.watchers).step_by(group.streams) {
-            let mut range = group.watched_range(options.scenario, keys, watcher);
-            if options.is_confined {
-                range.confine(keys);
-            }
+            let range = group.watched_range(options.scenario, keys, watcher);
             end = tracker.add(range.keys, group.kind) + 1;
             requests.push(WatchCreateRequest {
                 key: range.key,
