@@ -38,7 +38,8 @@ pub(crate) fn printable(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
         let is_layout = matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if character.is_control() || is_layout {
+        let is_invalid_in_xml = matches!(character, '\u{fffe}' | '\u{ffff}');
+        if character.is_control() || is_layout || is_invalid_in_xml {
             escaped.extend(character.escape_default())
         } else {
             escaped.push(character)

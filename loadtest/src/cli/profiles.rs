@@ -8,7 +8,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 
 use super::connection::{ConnectionArgs, with_variable};
-use crate::commands::diff::{Diff, Run};
+use crate::commands::diff::{self, Diff, Run};
 use crate::commands::merge::merge;
 use crate::commands::record::{Recording, record};
 use crate::commands::run::{self, DEFAULT_PREFIX, Settings};
@@ -140,6 +140,12 @@ struct OutputArgs {
     /// Write the line of JSON to this file, for `diff` and `merge`.
     #[arg(long, value_name = "FILE")]
     json_file: Option<PathBuf>,
+    /// Write JUnit XML to this file, with a test for the verdict and for each workload.
+    #[arg(long, value_name = "FILE")]
+    junit: Option<PathBuf>,
+    /// Write the verdict and the tables as Markdown to this file.
+    #[arg(long, value_name = "FILE")]
+    markdown: Option<PathBuf>,
 }
 
 fn is_same_file(one: &Path, other: &Path) -> bool {
@@ -148,9 +154,14 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
 
 impl OutputArgs {
     fn output(&self) -> Output {
-        let html_file = self.html.clone();
-        let json_file = self.json_file.clone();
-        Output { html_file, json_file, prints_json: self.json, is_text_on_stderr: false }
+        Output {
+            html_file: self.html.clone(),
+            json_file: self.json_file.clone(),
+            junit_file: self.junit.clone(),
+            markdown_file: self.markdown.clone(),
+            prints_json: self.json,
+            is_text_on_stderr: false,
+        }
     }
 }
 
@@ -238,21 +249,38 @@ pub(crate) struct DiffArgs {
     /// Print one line of JSON instead of a table.
     #[arg(long)]
     json: bool,
+    /// Write a page with both sides to this file. It needs reports of `run`.
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
 }
 
 impl DiffArgs {
     pub(super) fn run(&self) -> Result<bool, LoadError> {
-        let read = |paths: &str| -> Result<Vec<Run>, LoadError> {
-            let is_list = Path::new(paths).metadata().is_err();
-            let paths: Vec<&Path> = paths.split(|it| is_list && it == ',').map(Path::new).collect();
-            if (1..paths.len()).any(|at| paths[..at].iter().any(|it| is_same_file(it, paths[at]))) {
-                return Err(LoadError::Usage("the same run is given twice".into()));
-            }
-            paths.into_iter().map(Run::read).collect()
+        let before = self.paths(&self.before)?;
+        let after = self.paths(&self.after)?;
+        let read = |paths: &[&Path]| -> Result<Vec<Run>, _> {
+            paths.iter().map(|it| Run::read(it)).collect()
         };
-        let diff = Diff::new(&read(&self.before)?, &read(&self.after)?)?;
-        let output = Output { prints_json: self.json, ..Output::default() };
-        Ok(output.publish(|| Ok(diff.report()))? || !self.fail_if_worse)
+        let mut report = Diff::new(&read(&before)?, &read(&after)?)?.report();
+        if self.html.is_some() {
+            diff::add_page(&mut report, &before, &after)?;
+        }
+        let html_file = self.html.clone();
+        let output = Output { html_file, prints_json: self.json, ..Output::default() };
+        Ok(output.publish(|| Ok(report))? || !self.fail_if_worse)
+    }
+
+    /// The reports of one side.
+    fn paths<'a>(&self, list: &'a str) -> Result<Vec<&'a Path>, LoadError> {
+        let is_list = Path::new(list).metadata().is_err();
+        let paths: Vec<&Path> = list.split(|it| is_list && it == ',').map(Path::new).collect();
+        if (1..paths.len()).any(|at| paths[..at].iter().any(|it| is_same_file(it, paths[at]))) {
+            return Err(LoadError::Usage("the same run is given twice".into()));
+        }
+        if self.html.iter().any(|page| paths.iter().any(|path| is_same_file(page, path))) {
+            return Err(LoadError::Usage("the page would overwrite a report".into()));
+        }
+        Ok(paths)
     }
 }
 

@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 
 use crate::error::LoadError;
-use crate::load::driver::Second;
-use crate::report::{Evidence, RunReport, Thresholds, WorkloadReport, add_counts, read_json};
+use crate::report::{RunReport, Thresholds, WorkloadReport, read_json};
 
 /// Rates of runs that began further apart cannot be added.
 const START_SPREAD_MS_MAX: u64 = 1000;
@@ -54,7 +53,7 @@ fn add(mut sum: RunReport, mut other: RunReport, file: &str) -> Result<RunReport
         }
     }
     for (workload, other) in sum.workloads.iter_mut().zip(other.workloads) {
-        add_workload(workload, other);
+        workload.add(other);
     }
     Ok(sum)
 }
@@ -77,49 +76,6 @@ fn mismatch(one: &RunReport, other: &RunReport) -> Option<&'static str> {
     } else {
         None
     }
-}
-
-fn add_workload(sum: &mut WorkloadReport, other: WorkloadReport) {
-    let add = |one: Option<f64>, other: Option<f64>| Some(one? + other?);
-    sum.target_rate = add(sum.target_rate, other.target_rate);
-    sum.thresholds.min_rate = add(sum.thresholds.min_rate, other.thresholds.min_rate);
-    sum.due_series.iter_mut().zip(other.due_series).for_each(|(sum, due)| *sum += due);
-    sum.rate += other.rate;
-    sum.calls += other.calls;
-    sum.unsent += other.unsent;
-    sum.undelivered += other.undelivered;
-    sum.compacted += other.compacted;
-    sum.compacted_events += other.compacted_events;
-    sum.conflicts = sum.conflicts.zip(other.conflicts).map(|(one, other)| one + other);
-    for (phase, other) in sum.phases.iter_mut().zip(&other.phases) {
-        phase.errors += other.errors;
-        phase.histogram.merge(&other.histogram);
-    }
-    sum.error_count += other.error_count;
-    add_counts(&mut sum.errors, other.errors);
-    add_counts(&mut sum.violations, other.violations);
-    sum.generator_busy = sum.generator_busy.max(other.generator_busy);
-    add_evidence(&mut sum.evidence, &other.evidence);
-    sum.histogram.merge(&other.histogram);
-    sum.latency = sum.histogram.summary();
-    sum.series.resize(sum.series.len().max(other.series.len()), Second::default());
-    for (second, other) in sum.series.iter_mut().zip(other.series) {
-        second.calls += other.calls;
-        second.errors += other.errors;
-        // Seconds have no histograms. The larger percentile is an upper bound.
-        second.p50_ms = second.p50_ms.max(other.p50_ms);
-        second.p99_ms = second.p99_ms.max(other.p99_ms);
-        second.max_ms = second.max_ms.max(other.max_ms);
-    }
-}
-
-/// Keeps the evidence of the generator that was worst off.
-fn add_evidence(sum: &mut Evidence, other: &Evidence) {
-    let share = |it: &Evidence| it.clients_needed / it.clients.max(1) as f64;
-    let lagging = if other.generator_lag.max_ms > sum.generator_lag.max_ms { other } else { &*sum };
-    let Evidence { generator_lag, generator_paused_seconds, .. } = *lagging;
-    let needy = if share(other) > share(sum) { other } else { &*sum };
-    *sum = Evidence { generator_lag, generator_paused_seconds, ..needy.clone() };
 }
 
 #[cfg(test)]

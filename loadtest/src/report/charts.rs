@@ -1,7 +1,8 @@
 //! The charts of workloads, of members, and of the search for the limit.
 
 use super::{
-    Axis, Chart, LimitStep, Line, MemberSample, RunReport, Span, StepWorkload, WorkloadReport,
+    Axis, Chart, LimitStep, Line, MemberReport, MemberSample, RunReport, Span, StepWorkload,
+    WorkloadReport,
 };
 use crate::format::{megabytes, milliseconds, number};
 use crate::load::driver::Second;
@@ -19,25 +20,6 @@ impl RunReport {
             is_outage: true,
         });
         self.phases.iter().cloned().chain(outages).collect()
-    }
-
-    pub(super) fn member_charts(&self) -> [Chart; 5] {
-        let chart = |title, label, value: fn(&MemberSample) -> Option<f64>| {
-            let lines = self.members.iter().map(|member| {
-                let points = member.series.iter().filter_map(|it| Some((it.second, value(it)?)));
-                Line::new(&member.endpoint, points)
-            });
-            let x = Axis::Seconds(self.seconds);
-            let y = Axis::Linear(label);
-            Chart { title, x, y, lines: lines.collect(), spans: self.spans() }
-        };
-        [
-            chart("CPU cores", number, |it| it.cpu_cores),
-            chart("Resident memory", megabytes, |it| it.memory_bytes),
-            chart("Mean fsync time of the WAL", milliseconds, |it| it.fsync_mean_ms),
-            chart("Size of the store", megabytes, |it| it.size_bytes),
-            chart("Elections", number, |it| it.elections),
-        ]
     }
 
     pub(super) fn limit_charts(&self) -> [Chart; 2] {
@@ -72,6 +54,25 @@ impl RunReport {
         }
         [chart("Calls or events a second, by scale", number, |it| it.rate), latencies]
     }
+}
+
+pub(super) fn member_charts(members: &[MemberReport], seconds: f64, spans: &[Span]) -> [Chart; 5] {
+    let chart = |title, label, value: fn(&MemberSample) -> Option<f64>| {
+        let lines = members.iter().map(|member| {
+            let points = member.series.iter().filter_map(|it| Some((it.second, value(it)?)));
+            Line::new(&member.endpoint, points)
+        });
+        let x = Axis::Seconds(seconds);
+        let y = Axis::Linear(label);
+        Chart { title, x, y, lines: lines.collect(), spans: spans.to_vec() }
+    };
+    [
+        chart("CPU cores", number, |it| it.cpu_cores),
+        chart("Resident memory", megabytes, |it| it.memory_bytes),
+        chart("Mean fsync time of the WAL", milliseconds, |it| it.fsync_mean_ms),
+        chart("Size of the store", megabytes, |it| it.size_bytes),
+        chart("Elections", number, |it| it.elections),
+    ]
 }
 
 /// Rate, latency and errors over a window of `seconds`, and the percentile curves.

@@ -16,13 +16,13 @@ const HEAD: &str = concat!(
 
 pub(super) fn page(report: &Report) -> String {
     let title = escape(&report.title);
-    let summary = escape(&report.summary);
-    let class = class_of(!report.has_passed);
-    let word = verdict_word(report.has_passed);
     let mut page = format!("{HEAD}<title>{title}</title>\n<main><p class=title>{title}</p>\n");
-    page += &format!("<header class={class}><h1><b>{word}</b> {summary}</h1><ul>");
-    page.extend(report.details.iter().map(|text| format!("<li>{}</li>", escape(text))));
-    page += "</ul></header>\n<dl>";
+    if report.servers.is_empty() {
+        add_verdict(&mut page, report);
+    } else {
+        add_server_verdicts(&mut page, report);
+    }
+    page += "<dl>";
     for (name, value) in &report.figures {
         page += &format!("<div><dt>{}</dt><dd>{}</dd></div>", escape(name), escape(value));
     }
@@ -37,8 +37,30 @@ pub(super) fn page(report: &Report) -> String {
     page + "</main></html>\n"
 }
 
-fn class_of(has_failed: bool) -> &'static str {
-    if has_failed { "fail" } else { "pass" }
+fn add_verdict(page: &mut String, report: &Report) {
+    let class = if report.has_passed { "pass" } else { "fail" };
+    let word = verdict_word(report.has_passed);
+    let summary = escape(&report.summary);
+    let details = list(&report.details);
+    *page += &format!("<header class={class}><h1><b>{word}</b> {summary}</h1>{details}</header>\n");
+}
+
+/// The headline names each server with its result. Each server's details follow in a column.
+fn add_server_verdicts(page: &mut String, report: &Report) {
+    *page += "<header class=servers><h1>";
+    for verdict in &report.servers {
+        let class = if verdict.passed { "" } else { " class=fail" };
+        let word = verdict_word(verdict.passed);
+        *page += &format!("<span><b{class}>{word}</b> {}</span> ", escape(&verdict.server));
+    }
+    *page += "</h1><div>";
+    page.extend(report.servers.iter().map(|verdict| list(&verdict.details)));
+    *page += "</div></header>\n";
+}
+
+fn list(lines: &[String]) -> String {
+    let items: String = lines.iter().map(|line| format!("<li>{}</li>", escape(line))).collect();
+    format!("<ul>{items}</ul>")
 }
 
 fn add_charts(page: &mut String, charts: &[Chart]) {
@@ -83,14 +105,14 @@ fn add_table(page: &mut String, table: &Table) {
 }
 
 /// For the content of elements. No text is put into attributes.
-fn escape(text: &str) -> String {
+pub(super) fn escape(text: &str) -> String {
     let lines: Vec<String> = text.lines().map(printable).collect();
     lines.join("\n").replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Axis, Line, Span};
+    use super::super::{Axis, Line, ServerVerdict, Span};
     use super::*;
     use crate::format::number;
 
@@ -113,6 +135,9 @@ mod tests {
         let y = Axis::Logarithmic(number);
         report.add_charts(text, [Chart { title: text, x, y, lines, spans }]);
         assert!(!page(&report).contains("<x>"));
+        assert_eq!(page(&report).matches("&lt;x&gt;&amp;").count(), 13);
+        let details = vec![text.into()];
+        report.servers = vec![ServerVerdict { server: text.into(), passed: false, details }];
         assert_eq!(page(&report).matches("&lt;x&gt;&amp;").count(), 13);
     }
 }

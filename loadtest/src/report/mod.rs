@@ -1,32 +1,41 @@
-//! What a command has found. Each command makes one [`Report`], and its text, its JSON and its HTML page
-//! are made from that.
+//! What a command has found. Each command makes one [`Report`], and its text, its page and its other
+//! files are made from that.
 //!
 //! | module | content |
 //! |---|---|
 //! | [`run`], [`single`] | the results of a profile, and of a single workload |
 //! | [`run_tables`], [`charts`] | their tables and charts |
+//! | [`sum`] | the sum of rows |
+//! | [`side_by_side`] | the verdicts, the table and the charts of several servers |
 //! | [`json`], [`html`], [`chart`] | JSON; the page; its SVG |
+//! | [`junit`], [`markdown`] | the files for pipelines |
 //! | [`output`], [`progress`] | where a report goes; the last second, while a command runs |
 
 mod chart;
 mod charts;
 mod html;
 mod json;
+mod junit;
+mod markdown;
 mod output;
 mod progress;
 mod run;
 mod run_tables;
+mod side_by_side;
 mod single;
+mod sum;
 
 pub(crate) use chart::{Axis, Chart, Line, Span};
 pub(crate) use charts::load_charts;
 pub(crate) use json::{field_list, json_line, read_json, write_file};
+pub(crate) use markdown::markdown_text;
 pub(crate) use output::{Output, check_path, print};
 pub(crate) use progress::Progress;
 pub(crate) use run::{
     Bottleneck, Evidence, Limit, LimitStep, MemberReport, MemberSample, Outage, OutageKind,
     QuotaUse, RowResult, RunReport, StepWorkload, Stop, Thresholds, Verdict, WorkloadReport,
 };
+pub(crate) use side_by_side::{ServerVerdict, SideBySide, median};
 pub(crate) use single::SingleReport;
 
 use std::collections::BTreeMap;
@@ -50,12 +59,15 @@ pub(crate) struct Report {
     /// The verdict in one line, and the lines below it.
     pub(crate) summary: String,
     pub(crate) details: Vec<String>,
+    /// In a comparison, these verdicts replace the summary on the page.
+    pub(crate) servers: Vec<ServerVerdict>,
     /// Headline figures with their names, for the page.
     pub(crate) figures: Vec<(&'static str, String)>,
     /// With their headings.
     pub(crate) sections: Vec<(String, Section)>,
     /// Replaces the text of the tables and the verdict, for commands whose text has a layout that scripts read.
     pub(crate) listing: Option<String>,
+    pub(crate) tests: junit::TestSuite,
     /// One line.
     pub(crate) json: String,
 }
@@ -102,7 +114,7 @@ pub(crate) fn add_counts(sum: &mut BTreeMap<String, u64>, other: BTreeMap<String
     }
 }
 
-fn verdict_word(has_passed: bool) -> &'static str {
+pub(crate) fn verdict_word(has_passed: bool) -> &'static str {
     if has_passed { "PASS" } else { "FAIL" }
 }
 

@@ -3,22 +3,36 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use super::{Report, html, write_file};
+use super::{Report, html, junit, markdown, write_file};
 use crate::error::LoadError;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Output {
     pub(crate) html_file: Option<PathBuf>,
     pub(crate) json_file: Option<PathBuf>,
+    pub(crate) junit_file: Option<PathBuf>,
+    pub(crate) markdown_file: Option<PathBuf>,
     /// Standard output gets the JSON instead of the text.
     pub(crate) prints_json: bool,
     /// Standard error gets the text, also beside the JSON.
     pub(crate) is_text_on_stderr: bool,
 }
 
+type Format = fn(&Report) -> String;
+
 impl Output {
+    fn files(&self) -> impl Iterator<Item = (&PathBuf, Format)> {
+        let files: [(_, Format); 4] = [
+            (&self.json_file, json),
+            (&self.html_file, html::page),
+            (&self.junit_file, junit::document),
+            (&self.markdown_file, markdown::summary),
+        ];
+        files.into_iter().filter_map(|(path, format)| Some((path.as_ref()?, format)))
+    }
+
     pub(crate) fn paths(&self) -> impl Iterator<Item = &PathBuf> {
-        self.html_file.iter().chain(&self.json_file)
+        self.files().map(|(path, _)| path)
     }
 
     /// Runs a command and writes its report. Returns whether it has passed.
@@ -28,24 +42,26 @@ impl Output {
     ) -> Result<bool, LoadError> {
         self.paths().try_for_each(|path| check_path(path))?;
         let report = command()?;
-        let json = format!("{}\n", report.json);
         // Files first: Ctrl-C also ends the reader of a pipe.
-        let json_file = self.json_file.as_ref().map_or(Ok(()), |path| write_file(path, &json));
-        let page =
-            self.html_file.as_ref().map_or(Ok(()), |it| write_file(it, &html::page(&report)));
-        let printed = self.print(&report, &json);
+        let written = self.files().map(|(path, format)| write_file(path, &format(&report)));
+        let written = Vec::from_iter(written);
+        let printed = self.print(&report);
         printed.map_err(|error| LoadError::file("cannot write", Path::new("the report"), error))?;
-        json_file.and(page).map(|()| report.has_passed)
+        written.into_iter().collect::<Result<(), _>>().map(|()| report.has_passed)
     }
 
-    fn print(&self, report: &Report, json: &str) -> io::Result<()> {
+    fn print(&self, report: &Report) -> io::Result<()> {
         if self.is_text_on_stderr {
             io::stderr().write_all(report.to_string().as_bytes())?;
         } else if !self.prints_json {
             io::stdout().write_all(report.to_string().as_bytes())?;
         }
-        if self.prints_json { io::stdout().write_all(json.as_bytes()) } else { Ok(()) }
+        if self.prints_json { io::stdout().write_all(json(report).as_bytes()) } else { Ok(()) }
     }
+}
+
+fn json(report: &Report) -> String {
+    format!("{}\n", report.json)
 }
 
 /// Writes to standard output. Unlike `print!`, it does not panic if that is closed or full.

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 
+use super::charts::member_charts;
+use super::junit::{TestCase, TestResult, TestSuite};
 use super::{
     MemberSample, Report, RowResult, RunReport, Thresholds, WorkloadReport, load_charts,
     verdict_word,
@@ -31,6 +33,7 @@ impl RunReport {
             ],
             ..Report::new(verdict.passed, self)
         };
+        report.tests = self.tests(&report);
         report.add_table("Runs of the search", self.limit_table());
         report.add_table("Workloads", self.workload_table());
         report.add_table("Errors", self.error_table());
@@ -42,13 +45,37 @@ impl RunReport {
         }
         report.add_table("Traffic", self.traffic_table());
         report.add_table("Members", self.member_table());
-        report.add_charts("Members over time", self.member_charts());
+        report.add_charts(
+            "Members over time",
+            member_charts(&self.members, self.seconds, &self.spans()),
+        );
         report.add_page_table("Settings of the profile", self.settings_table());
         report
     }
 
+    /// A test for the verdict, and a test for each row.
+    fn tests(&self, report: &Report) -> TestSuite {
+        let verdict = TestCase {
+            name: "verdict".into(),
+            result: if report.has_passed { TestResult::Passed } else { TestResult::Failed },
+            lines: std::iter::once(&report.summary).chain(&report.details).cloned().collect(),
+        };
+        let cases = std::iter::once(verdict).chain(self.workloads.iter().map(test_case)).collect();
+        TestSuite { name: self.profile.clone(), seconds: self.seconds, cases }
+    }
+
+    /// The programs that the members run, such as `etcd 3.7.5`. Empty without metrics.
+    pub(crate) fn programs(&self) -> String {
+        let programs =
+            self.members.iter().filter_map(|member| match member.program.as_deref()? {
+                "etcd" => Some(format!("etcd {}", member.version).trim_end().to_owned()),
+                program => Some(program.to_owned()),
+            });
+        Vec::from_iter(BTreeSet::from_iter(programs)).join(" and ")
+    }
+
     /// What ran, and when.
-    fn description(&self) -> String {
+    pub(crate) fn description(&self) -> String {
         let mut text = format!("{}, {} s", self.profile, number(self.seconds));
         if self.prefixes.len() > 1 {
             text += &format!(", {} generators", self.prefixes.len());
@@ -56,10 +83,9 @@ impl RunReport {
         if let Ok(at) = Timestamp::from_millisecond(self.started_unix_ms as i64) {
             text += &format!(", {}", at.strftime("%F %R UTC"));
         }
-        let programs: BTreeSet<&str> =
-            self.members.iter().filter_map(|it| it.program.as_deref()).collect();
+        let programs = self.programs();
         if !programs.is_empty() {
-            text += &format!(", on {}", Vec::from_iter(programs).join(" and "));
+            text += &format!(", on {programs}");
         }
         text
     }
@@ -240,6 +266,17 @@ impl RunReport {
         }
         table
     }
+}
+
+fn test_case(row: &WorkloadReport) -> TestCase {
+    let figures =
+        format!("{} a second, p99 {}", number(row.rate), milliseconds(row.latency.p99_ms));
+    let (result, lines) = match row.result {
+        RowResult::Ok => (TestResult::Passed, vec![figures]),
+        RowResult::Failed => (TestResult::Failed, vec![row.reasons.join("; "), figures]),
+        RowResult::Held | RowResult::Idle => (TestResult::Skipped, vec![result_cell(row)]),
+    };
+    TestCase { name: format!("workload {}", row.name), result, lines }
 }
 
 fn result_cell(workload: &WorkloadReport) -> String {

@@ -34,7 +34,7 @@ func open(t *testing.T, path string) string {
 	document := render(t, path)
 	harness.Equal(t, "foreign markup", foreignMarkup.FindString(document), "")
 	beforeCharts, _, _ := strings.Cut(document, "<svg")
-	contains(t, beforeCharts, "<h1><b>PASS</b>")
+	harness.Matches(t, beforeCharts, "<h1>(<span>)?<b>PASS</b>")
 	contains(t, document, "Rate per second", "Latency by percentile", "<polyline")
 	return document
 }
@@ -120,4 +120,18 @@ func TestPageMarksOnlyTheMissedThreshold(t *testing.T) {
 	harness.Equal(t, "has a chart of errors", strings.Contains(string(text), "Errors per second"), false)
 	beforeCharts, _, _ := strings.Cut(string(text), "<svg")
 	contains(t, beforeCharts, "<h2>Workloads</h2>", "<th>calls</th>")
+}
+
+func TestPageOfComparisonNamesTheServerThatFailed(t *testing.T) {
+	t.Parallel()
+	page := filepath.Join(t.TempDir(), "report.html")
+	work := profile(t, `name = "<mark>", kind = "put", rate = 50, keys = 10, value_size = "100..20KB", watchers = 1`)
+	run := start(t, nil, "compare --rounds 1 --warmup 0 --seconds 3 --etcd-arg=--max-request-bytes=15000 --work", work,
+		"--castd", harness.Binary(), "--etcd", harness.Etcd(t, "3.7"), "--html", page)
+	contains(t, run.exit(1), "PASS: castd\n", "FAIL: etcd 3.")
+	document := open(t, page)
+	contains(t, document, `<b>PASS</b> castd</span> <span><b class="fail">FAIL</b> etcd 3.`, "p99 of &lt;mark&gt;", "request is too large")
+	// Calls, events and members each have a legend.
+	harness.Equal(t, "legends with castd", strings.Count(document, "</i>castd</li>"), 3)
+	harness.Equal(t, "legends with etcd", strings.Count(document, "</i>etcd 3."), 3)
 }

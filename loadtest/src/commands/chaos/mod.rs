@@ -125,7 +125,13 @@ impl ChaosArgs {
     pub(crate) fn output(&self) -> Output {
         let html_file = self.html.clone();
         let json_file = self.json_file.clone();
-        Output { html_file, json_file, prints_json: self.json, is_text_on_stderr: true }
+        Output {
+            html_file,
+            json_file,
+            prints_json: self.json,
+            is_text_on_stderr: true,
+            ..Output::default()
+        }
     }
 
     /// A program with the flags of its members.

@@ -6,7 +6,7 @@ use std::fmt;
 use serde::{Serialize, Serializer};
 
 use crate::format::number;
-use crate::report::{SingleReport, WorkloadReport};
+use crate::report::{RunReport, SingleReport, WorkloadReport};
 
 /// A column of the result tables. Columns are ordered by their number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,6 +89,22 @@ pub(super) const LEADER_CPU_BEFORE: Metric = metric(48, "leader CPU before", "us
 pub(super) const LEADER_CPU_GROWTH: Metric = metric(49, "leader CPU growth", "times");
 pub(super) const REPLICA_CPU: Metric = metric(50, "replica CPU", "us/op");
 
+/// The figures that the page has of a work, unless the work is a profile.
+pub(super) const PAGE_METRICS: [Metric; 12] = [
+    RATE,
+    P50,
+    P99,
+    BYSTANDER_P99,
+    SERVER_CPU,
+    PEAK_RSS,
+    READY,
+    WRITE_GAP,
+    LOST,
+    CAUGHT_UP,
+    RESUMED,
+    ELECTIONS,
+];
+
 impl Metric {
     /// The heading of a column with values.
     pub(super) fn heading(self) -> String {
@@ -144,6 +160,12 @@ pub(super) struct Row {
     /// The operations by second, for the charts.
     #[serde(skip)]
     pub(super) timeline: Option<WorkloadReport>,
+    /// Set in the row of a whole profile.
+    #[serde(skip)]
+    pub(super) run: Option<Box<RunReport>>,
+    /// Whether the row is that of one workload in a profile.
+    #[serde(skip)]
+    pub(super) is_part_of_profile: bool,
 }
 
 impl Row {

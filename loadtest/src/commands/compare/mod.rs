@@ -108,10 +108,10 @@ pub(crate) struct CompareArgs {
     /// Write all results of all rounds to this file.
     #[arg(long, value_name = "FILE")]
     json_file: Option<PathBuf>,
-    /// Write medians and ratios to this file.
+    /// Write medians, ratios and verdicts to this file.
     #[arg(long, value_name = "FILE")]
     markdown: Option<PathBuf>,
-    /// Write a report with charts to this file.
+    /// Write a page with the verdicts, the main figures and charts to this file.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
     /// Connections of each workload. A profile sets its own connections and threads.
@@ -232,11 +232,12 @@ pub(crate) fn run(args: &CompareArgs) -> Result<Report, LoadError> {
     let facts = Facts::new(&binaries, &dir, load_before);
     let medians = summary::medians(&rounds);
     let ratios = summary::ratios(&medians, &binaries[0].name);
-    let comparison = Comparison { facts, medians, ratios, rounds, first: binaries[0].name.clone() };
+    let servers = binaries.into_iter().map(|binary| binary.name).collect();
+    let comparison = Comparison { facts, medians, ratios, rounds, servers };
     let report = comparison.report(args.max_errors, args.seconds.as_secs_f64());
     // The results are printed even if the file cannot be written.
     if let Some(path) = &args.markdown
-        && let Err(error) = write_file(path, &comparison.markdown())
+        && let Err(error) = write_file(path, &report.to_string())
     {
         print(&report.to_string())?;
         return Err(error);

@@ -101,7 +101,8 @@ impl ProfileWork {
         {
             let metrics =
                 Metrics::from([(RATE, *rate), (P99, latency.p99_ms), (P999, latency.p999_ms)]);
-            rows.push(Row::new(&printable(&format!("{name}: {workload}")), &binary.name, metrics));
+            let row = Row::new(&printable(&format!("{name}: {workload}")), &binary.name, metrics);
+            rows.push(Row { is_part_of_profile: true, ..row });
         }
         Ok(rows)
     }
@@ -137,9 +138,11 @@ impl ProfileWork {
             (P99, report.latency().p99_ms),
         ]);
         if matches!(report.verdict.limited_by, Some(Bottleneck::Server | Bottleneck::Unknown)) {
-            metrics.extend(report.limit.and_then(|limit| Some((fails_at, limit.failed? as f64))));
+            metrics.extend(
+                report.limit.as_ref().and_then(|limit| Some((fails_at, limit.failed? as f64))),
+            );
         }
-        Ok(Row::new(name, &binary.name, metrics))
+        Ok(judged_row(name, binary, &report, metrics))
     }
 
     fn profile(&self, settings: &Settings<'_>) -> Result<Profile, LoadError> {
@@ -158,7 +161,7 @@ fn target(servers: &Servers) -> run::Settings {
 
 /// A row in which a failed verdict counts as a failure.
 fn judged_row(name: &str, binary: &Binary, report: &RunReport, metrics: Metrics) -> Row {
-    let row = Row::new(name, &binary.name, metrics);
+    let row = Row { run: Some(Box::new(report.clone())), ..Row::new(name, &binary.name, metrics) };
     if report.verdict.passed {
         return row;
     }

@@ -7,6 +7,7 @@ use super::metrics::{
     Metric, Metrics, P50, P99, P99_BEFORE, PUTS_RATIO, RATE, RESUMED, Row, SERVER_CPU, WATCHER_RSS,
     WRITE_GAP,
 };
+use crate::report::{markdown_text, median};
 
 /// The "server" of rows of empty calls.
 pub(super) const EMPTY_CALL: &str = "empty call";
@@ -32,7 +33,8 @@ pub(super) fn medians(rounds: &[Vec<Row>]) -> Vec<Row> {
                 values.entry(*metric).or_default().push(*value);
             }
         }
-        let metrics = values.into_iter().map(|(metric, values)| (metric, median(values)));
+        let metrics =
+            values.into_iter().filter_map(|(metric, values)| Some((metric, median(values)?)));
         let clients = row.clients;
         let median = Row::new(&row.work, &row.server, metrics.collect());
         medians.push(Row { clients, failures, ..median });
@@ -40,16 +42,6 @@ pub(super) fn medians(rounds: &[Vec<Row>]) -> Vec<Row> {
     let order: Vec<String> = medians.iter().map(|row| row.work.clone()).collect();
     medians.sort_by_key(|row| order.iter().position(|work| *work == row.work));
     medians
-}
-
-/// The middle value, or the mean of the two in the middle.
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_unstable_by(f64::total_cmp);
-    let middle = values.len() / 2;
-    match values.len() % 2 {
-        1 => values[middle],
-        _ => f64::midpoint(values[middle - 1], values[middle]),
-    }
 }
 
 /// The medians of server `first` divided by those of the others. `server` of a row is the other
@@ -84,6 +76,7 @@ pub(super) fn markdown(medians: &[Row], ratios: &[Row]) -> String {
     let mut text = "Medians:\n".to_owned();
     write_tables(&mut text, medians, "server", Metric::heading, Metric::format);
     for Row { work, server, failures, .. } in medians.iter().filter(|row| row.failures > 0) {
+        let work = markdown_text(work);
         // Writing to a string cannot fail.
         let _ = writeln!(text, "\n**{failures} failures in {work} on {server}.**");
     }
@@ -131,7 +124,7 @@ fn write_tables(
                 row.metrics.get(metric).map_or_else(String::new, |value| format(*metric, *value))
             };
             let cells: Vec<String> = columns.iter().map(cell).collect();
-            let work = row.work.replace('|', "\\|");
+            let work = markdown_text(&row.work);
             let _ = writeln!(text, "| {work} | {} | {} |", row.server, cells.join(" | "));
         }
     }
@@ -145,12 +138,6 @@ mod tests {
     fn row(work: &str, server: &str, clients: Option<usize>, rate: f64) -> Row {
         let metrics = Metrics::from([(RATE, rate), (GENERATOR_CPU, 0.0)]);
         Row { clients, failures: 1, ..Row::new(work, server, metrics) }
-    }
-
-    #[test]
-    fn median_of_an_even_number_is_the_mean_of_the_middle() {
-        assert_eq!(median(vec![9.0, 1.0, 5.0]), 5.0);
-        assert_eq!(median(vec![9.0, 1.0, 5.0, 7.0]), 6.0);
     }
 
     #[test]

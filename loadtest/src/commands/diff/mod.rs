@@ -5,9 +5,11 @@
 
 mod change;
 mod input;
+mod page;
 mod statistics;
 
 pub(crate) use input::Run;
+pub(crate) use page::add_page;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -105,7 +107,18 @@ impl Diff {
 
     /// It has passed if nothing became worse.
     pub(crate) fn report(&self) -> Report {
-        Report { listing: Some(self.to_string()), ..Report::new(self.worse == 0, self) }
+        Report {
+            summary: self.conclusion(),
+            listing: Some(self.to_string()),
+            ..Report::new(self.worse == 0, self)
+        }
+    }
+
+    fn conclusion(&self) -> String {
+        match (self.better, self.worse) {
+            (0, 0) => "no change that the spread supports".into(),
+            (better, worse) => format!("changed: {better} better, {worse} worse"),
+        }
     }
 
     fn compare_figures(&mut self, sides: [&[Run]; 2]) {
@@ -256,10 +269,7 @@ impl fmt::Display for Diff {
             writeln!(out, "{table}")?;
         }
         self.notes.iter().try_for_each(|note| writeln!(out, "{}", printable(note)))?;
-        match (self.better, self.worse) {
-            (0, 0) => writeln!(out, "no change that the spread supports"),
-            (better, worse) => writeln!(out, "changed: {better} better, {worse} worse"),
-        }
+        writeln!(out, "{}", self.conclusion())
     }
 }
 

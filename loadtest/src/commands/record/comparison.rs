@@ -50,8 +50,7 @@ fn rows(traffic: &Traffic, sizes: Option<Sizes>, forecast: &Forecast) -> Vec<Row
     for method in methods {
         let planned = forecast.calls.get(method).copied().unwrap_or(0.0);
         let observed = traffic.rate_of(method);
-        // A workload that only keeps its keys or watchers has a tiny rate.
-        if observed > 0.0 || planned * traffic.seconds >= 1.0 {
+        if observed > 0.0 || planned > 0.0 {
             rows.push(row(&format!("{method}/s"), observed, planned));
         }
     }

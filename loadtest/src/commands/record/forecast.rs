@@ -62,7 +62,7 @@ impl Forecast {
         self.written_bytes += puts * pair_bytes;
         self.stored_bytes += pair_bytes
             * match spec.kind {
-                Kind::Put | Kind::Watch => keys.min(rate * FILL_SECONDS),
+                Kind::Put | Kind::Watch if !spec.is_held() => keys.min(rate * FILL_SECONDS),
                 _ => amount(spec.keys),
             };
 

@@ -10,18 +10,25 @@ use super::traffic::{RECORD_OVERHEAD_BYTES, Traffic};
 use crate::error::LoadError;
 use crate::format::{number, printable};
 
-/// The rate of a workload that only has to keep its keys, leases or watchers.
-const IDLE_RATE: f64 = 0.001;
+/// A lower rate is written as 0.
+const RATE_MIN: f64 = 0.001;
 /// The largest value of a profile. It is below the usual limit of a request.
 const VALUE_BYTES_MAX: f64 = 1e6;
 /// Lists get larger pages only if the observed bytes need them.
 const USUAL_PAGE_KEYS: f64 = 500.0;
 /// Up to this rate the default number of clients is enough.
 const RATE_OF_USUAL_CLIENTS: f64 = 640.0;
-const LOCK_CLIENTS: f64 = 64.0;
+const USUAL_CLIENTS: f64 = 64.0;
+/// The connections of a workload that does not set them.
+const USUAL_CONNECTIONS: f64 = 4.0;
+/// The threshold of lists allows one second for each page of this size.
+const PAGE_BYTES_PER_SECOND: f64 = 5e6;
+/// The scale at which a profile has the recorded load.
+const SCALE: f64 = 100.0;
 
 const HEAD: &str = "\
-# Recorded with `loadtest record`. Rates are calls a second. `--scale 200` doubles them all.
+# Recorded with `loadtest record`. Rates are calls a second. The scale is a percentage of the
+# recorded load: `--scale 200` doubles the rates, the watchers, the connections and the leases.
 #
 # Not observed, so change these if you know better:
 # - Hot keys and conflicts. Calls use all keys of their workload alike.
@@ -37,7 +44,7 @@ const HEAD: &str = "\
 /// A profile that is being written.
 struct Draft {
     text: String,
-    /// The keys, leases, watchers, streams and events that no workload has yet.
+    /// The keys, leases, watchers, streams, connections and events that no workload has yet.
     left: Traffic,
     stored_bytes: f64,
     key_bytes: f64,
@@ -69,7 +76,7 @@ pub(super) fn write(
         ));
     }
     let key_bytes = sizes.map_or(0.0, |it| it.key_mean).max(USUAL_KEY_BYTES).round();
-    let call_bytes = (traffic.put_bytes - locks * LOCK_KEY_BYTES) / (puts + txns).max(IDLE_RATE);
+    let call_bytes = (traffic.put_bytes - locks * LOCK_KEY_BYTES) / (puts + txns).max(RATE_MIN);
     let changes = puts + txns + deletes + grants;
     let mut draft = Draft {
         text: HEAD.to_owned(),
@@ -78,7 +85,7 @@ pub(super) fn write(
         key_bytes,
         value_min: sizes.map_or(f64::MAX, |it| it.value_min),
         written_bytes: (call_bytes - key_bytes).max(0.0),
-        fan_out: traffic.events / changes.max(IDLE_RATE),
+        fan_out: traffic.events / changes.max(RATE_MIN),
         changes_left: changes,
     };
     for gap in gaps {
@@ -130,33 +137,66 @@ impl Draft {
         self.line(format_args!("{key} = {:.0}", count.max(1.0)));
     }
 
+    /// Writes a setting that has this value at the default scale, and grows with the scale.
+    fn set_scaled(&mut self, key: &str, value: f64) {
+        let decimals = if value < 1.0 { 5 } else { 4 };
+        let factor = format!("{:.decimals$}", value / SCALE);
+        let factor = factor.trim_end_matches('0').trim_end_matches('.');
+        self.line(format_args!("{key} = \"{factor} * scale\""));
+    }
+
+    fn set_scaled_count(&mut self, key: &str, count: f64) {
+        self.set_scaled(key, count.round().max(1.0));
+    }
+
     fn summary(&mut self, traffic: &Traffic) {
         let Traffic { members, seconds, keys, leases, watchers, events, put_bytes, .. } = *traffic;
         let [keys, leases, watchers, events, bytes] =
             [keys, leases, watchers, events, put_bytes].map(number);
         self.line(format_args!(
-            "#\n# Members: {members}. Keys: {keys}. Leases: {leases}. Watchers: {watchers}."
+            "#\n# Members: {members}. Keys: {keys}. Leases: {leases}. Watchers: {watchers}. Connections: about {}.",
+            number(traffic.connections)
         ));
         self.line(format_args!(
             "# For {seconds:.0} s, they stored {bytes} bytes a second and sent {events} events a second."
         ));
+        self.line(format_args!("scale = {SCALE}\nunit = \"percent of the recorded load\""));
         self.line("duration = \"30s\"\nwarmup = \"1s\"\nthresholds = { p99 = \"250ms\" }");
     }
 
     fn begin(&mut self, comment: &str, name: &str, kind: &str, rate: f64) {
-        let text = number(rate.max(IDLE_RATE)).replace(',', "");
         self.line(format_args!(
-            "\n# {comment}\n[[workload]]\nname = \"{name}\"\nkind = \"{kind}\"\nrate = {text}"
+            "\n# {comment}\n[[workload]]\nname = \"{name}\"\nkind = \"{kind}\""
         ));
-        if rate > RATE_OF_USUAL_CLIENTS && kind != "locks" {
-            self.set("clients", rate / 10.0);
+        if rate < RATE_MIN {
+            self.line("rate = 0");
+        } else {
+            self.set_scaled("rate", rate);
         }
     }
 
-    /// Spreads the sizes evenly around the mean `value_bytes`, down to the smallest value of the sample.
+    /// Gives the last workload enough clients for its rate, and at least `clients_min`.
+    fn set_clients(&mut self, rate: f64, clients_min: f64) {
+        if rate > RATE_OF_USUAL_CLIENTS || clients_min > 0.0 {
+            self.set_scaled_count("clients", (rate / 10.0).max(USUAL_CLIENTS).max(clients_min));
+        }
+    }
+
     fn set_keys(&mut self, keys: f64, value_bytes: f64) {
         self.set("keys", keys);
         self.left.keys -= keys;
+        self.set_sizes(value_bytes);
+    }
+
+    /// For keys that belong to leases or watchers, and so grow with the scale.
+    fn set_scaled_keys(&mut self, keys: f64, value_bytes: f64) {
+        self.set_scaled_count("keys", keys);
+        self.left.keys -= keys;
+        self.set_sizes(value_bytes);
+    }
+
+    /// Spreads the sizes evenly around the mean `value_bytes`, down to the smallest value of the sample.
+    fn set_sizes(&mut self, value_bytes: f64) {
         if self.key_bytes > USUAL_KEY_BYTES {
             self.set("key_size", self.key_bytes);
         }
@@ -183,7 +223,7 @@ impl Draft {
             watchers = watchers.min(spare.round());
         }
         if watchers >= 1.0 && changes > 0.0 {
-            self.set("watchers", watchers);
+            self.set_scaled_count("watchers", watchers);
             self.left.watchers -= watchers;
             self.left.streams -= watchers;
             self.left.events -= watchers * changes;
@@ -194,10 +234,10 @@ impl Draft {
         if rate == 0.0 {
             return;
         }
-        let clients_max = LOCK_CLIENTS.max(rate / 10.0);
+        let clients_max = USUAL_CLIENTS.max(rate / 10.0);
         let clients = (self.left.leases / 2.0).clamp(1.0, clients_max).round();
         self.begin("Locks and campaigns. Each client has a lease.", "locks", "locks", rate);
-        self.set("clients", clients);
+        self.set_scaled_count("clients", clients);
         self.left.leases -= clients;
     }
 
@@ -213,13 +253,14 @@ impl Draft {
             "leases",
             rate,
         );
+        self.set_clients(rate, 0.0);
         // Without grants, these keys are never written, and are like the stored keys.
         let stored_value_bytes =
             (self.stored_bytes / self.left.keys.max(leases).max(1.0) - self.key_bytes).max(0.0);
         let written_bytes = self.written_bytes.min(self.stored_bytes / leases.max(1.0));
-        self.set_keys(leases, if grants > 0.0 { written_bytes } else { stored_value_bytes });
+        self.set_scaled_keys(leases, if grants > 0.0 { written_bytes } else { stored_value_bytes });
         // The TTL is so long that no lease expires at a smaller scale.
-        let ttl = (20.0 * leases / rate.max(IDLE_RATE)).clamp(60.0, 86_400.0);
+        let ttl = (20.0 * leases / rate.max(RATE_MIN)).clamp(60.0, 86_400.0);
         self.line(format_args!("ttl = \"{ttl:.0}s\""));
         if grants > 0.0 {
             self.line(format_args!("churn = {:.4}", grants / rate));
@@ -239,6 +280,7 @@ impl Draft {
     fn add_writes(&mut self, name: &str, kind: &str, rate: f64, changes_per_call: f64) {
         if rate > 0.0 {
             self.begin("The values have the mean size of all writes.", name, kind, rate);
+            self.set_clients(rate, 0.0);
             self.set_keys(self.written_keys(rate), self.written_bytes);
             self.line("distribution = \"sequential\"");
             self.set_watchers(rate * changes_per_call);
@@ -246,20 +288,23 @@ impl Draft {
     }
 
     fn add_puts(&mut self, puts: f64) {
-        let Traffic { watchers, streams, events, descriptors, .. } = self.left;
+        let Traffic { watchers, streams, events, connections, .. } = self.left;
         if watchers < 1.0 {
-            return self.add_writes("puts", "put", if puts < IDLE_RATE { 0.0 } else { puts }, 1.0);
+            return self.add_writes("puts", "put", if puts < RATE_MIN { 0.0 } else { puts }, 1.0);
         }
         let comment = "Puts, and all watchers that no workload above has. Each watches one key, so fewer keys give more events.";
         self.begin(comment, "puts", "watch", puts);
-        let keys = watchers * puts / events.max(IDLE_RATE);
-        self.set_keys(
+        self.set_clients(puts, 0.0);
+        let keys = watchers * puts / events.max(RATE_MIN);
+        self.set_scaled_keys(
             keys.clamp(1.0, watchers.max(self.written_keys(puts))).round(),
             self.written_bytes,
         );
-        self.set("watchers", watchers);
-        self.set("streams", streams.min(watchers));
-        self.set("connections", descriptors.min(streams).min(watchers));
+        self.set_scaled_count("watchers", watchers);
+        self.set_scaled_count("streams", streams.min(watchers));
+        let own_connections = connections.min(streams).min(watchers).max(1.0);
+        self.set_scaled_count("connections", own_connections);
+        self.left.connections -= own_connections;
     }
 
     /// Adds the stored bytes and the bytes of responses that the other workloads leave unexplained.
@@ -270,21 +315,33 @@ impl Draft {
         let pairs_bytes = self.left.sent_bytes - others.sent_bytes - rate * RESPONSE_BYTES;
         let pairs = pairs_bytes / (self.key_bytes + value_bytes + PAIR_FIELDS_BYTES);
 
-        let page_keys_min = USUAL_PAGE_KEYS.max(pairs / rate.max(IDLE_RATE));
+        let page_keys_min = USUAL_PAGE_KEYS.max(pairs / rate.max(RATE_MIN));
         let pages = (keys / page_keys_min).floor().max(1.0);
         let page_keys = (keys / pages).ceil();
         let has_lists = pairs > 1.1 * rate && page_keys > 1.0;
         // Each list takes the place of a read of one key.
         let lists = if has_lists { rate.min((pairs - rate) / (page_keys - 1.0)) } else { 0.0 };
 
-        let comment = "Reads of single keys. These are all keys that no workload above has.";
+        let comment =
+            "Reads of single keys, with all keys and connections that no workload above has.";
         self.begin(comment, "reads", "get", rate - lists);
         self.set_keys(keys, value_bytes);
-        if lists >= IDLE_RATE {
+        let connections = self.left.connections;
+        if connections > USUAL_CONNECTIONS {
+            self.set_scaled_count("connections", connections);
+            // A workload has no more connections than clients.
+            self.set_clients(rate - lists, connections);
+        } else {
+            self.set_clients(rate - lists, 0.0);
+        }
+        if lists >= RATE_MIN {
             let comment = "An estimate: the bytes of responses that single keys do not explain.";
             self.begin(comment, "lists", "pages", lists);
             self.line("keys_of = \"reads\"");
+            self.set_clients(lists, 0.0);
             self.set("page_size", page_keys);
+            let seconds = (page_keys * pair_bytes / PAGE_BYTES_PER_SECOND).ceil().max(1.0);
+            self.line(format_args!("thresholds = {{ p99 = \"{seconds}s\" }}"));
         }
     }
 }

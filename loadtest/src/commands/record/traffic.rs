@@ -19,6 +19,10 @@ const SEARCHES: usize = 8;
 const STARTED: &str = "grpc_server_started_total";
 const SENT: &str = "grpc_server_msg_sent_total";
 const KEEP_ALIVE: &str = "LeaseKeepAlive";
+const CONNECTIONS: &str = "castd_client_connections";
+/// About as many open files has an etcd without clients.
+const ETCD_OWN_FILES: f64 = 14.0;
+const ETCD_FILES_PER_PEER: f64 = 8.0;
 /// About what a store needs for each key, besides the key and its value.
 pub(super) const RECORD_OVERHEAD_BYTES: f64 = 64.0;
 
@@ -44,7 +48,8 @@ pub(super) struct Traffic {
     pub(super) leases: f64,
     pub(super) watchers: f64,
     pub(super) streams: f64,
-    pub(super) descriptors: f64,
+    /// The connections of clients. For etcd this is an estimate from its open files.
+    pub(super) connections: f64,
 }
 
 /// The address of each member's metrics, by its id. Adds a gap for each member without one.
@@ -170,7 +175,12 @@ impl Traffic {
         self.sent_bytes += rate("etcd_network_client_grpc_sent_bytes_total");
         self.watchers += median("etcd_debugging_mvcc_watcher_total");
         self.streams += median("etcd_debugging_mvcc_watch_stream_total");
-        self.descriptors += median("process_open_fds");
+        self.connections += if last.get(CONNECTIONS).is_some() {
+            median(CONNECTIONS)
+        } else {
+            let peers = (self.members - 1) as f64;
+            (median("process_open_fds") - ETCD_OWN_FILES - peers * ETCD_FILES_PER_PEER).max(0.0)
+        };
         // Each member applies all writes.
         self.put_keys = self.put_keys.max(rate("etcd_mvcc_put_total"));
         self.deletions = self.deletions.max(rate("etcd_mvcc_delete_total"));

@@ -177,6 +177,7 @@ impl SimArgs {
             // Standard output must not depend on the real time.
             is_text_on_stderr: self.verbose,
             html_file: None,
+            ..Output::default()
         }
     }
 
