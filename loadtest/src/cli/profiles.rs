@@ -261,9 +261,10 @@ impl DiffArgs {
         let read = |paths: &[&Path]| -> Result<Vec<Run>, _> {
             paths.iter().map(|it| Run::read(it)).collect()
         };
-        let mut report = Diff::new(&read(&before)?, &read(&after)?)?.report();
+        let diff = Diff::new(&read(&before)?, &read(&after)?)?;
+        let mut report = diff.report();
         if self.html.is_some() {
-            diff::add_page(&mut report, &before, &after)?;
+            diff::add_page(&mut report, &diff, &before, &after)?;
         }
         let html_file = self.html.clone();
         let output = Output { html_file, prints_json: self.json, ..Output::default() };

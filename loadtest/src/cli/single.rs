@@ -121,7 +121,7 @@ pub(crate) struct KeyArgs {
     /// What every key starts with. A number with leading zeros follows [default: loadtest/].
     #[arg(long)]
     key_prefix: Option<String>,
-    /// Size of a key with its prefix [default: 17; with --key-prefix 8, or as many bytes as are needed].
+    /// Size of a key with its prefix [default: 17. With --key-prefix: as short as possible, but at least 8].
     #[arg(long)]
     key_size: Option<usize>,
     /// Which keys the calls use.
@@ -219,7 +219,9 @@ impl KeyArgs {
         let access = if writes { Access::Write } else { Access::Read };
         let has_passed = load.run(name, access, |plan| workload.run(plan, None))?;
         if !has_passed && !writes {
-            errln!("loadtest: this command needs the keys of `loadtest fill`");
+            errln!(
+                "loadtest: this command needs the keys of `loadtest fill`, with at least as many --keys"
+            );
         }
         Ok(has_passed)
     }

@@ -45,8 +45,8 @@ impl KeySpace {
         let key_bytes = key_bytes.unwrap_or(needed.max(DIGITS));
         if !(needed..=KEY_BYTES_MAX).contains(&key_bytes) {
             let text = format!(
-                "{} keys with this prefix need a key size of {needed} to {KEY_BYTES_MAX} bytes",
-                self.count
+                "{} keys with the prefix {:?} need a key size of {needed} to {KEY_BYTES_MAX} bytes",
+                self.count, self.prefix
             );
             return Err(LoadError::Usage(text));
         }

@@ -32,6 +32,15 @@ pub(super) enum TestResult {
     Skipped,
 }
 
+impl TestSuite {
+    /// The suite of a run that could not begin.
+    pub(super) fn of_failure(error: &str) -> Self {
+        let lines = error.lines().map(str::to_owned).collect();
+        let verdict = TestCase { name: "verdict".into(), result: TestResult::Failed, lines };
+        Self { name: "loadtest".into(), seconds: 0.0, cases: vec![verdict] }
+    }
+}
+
 type Xml = Writer<Vec<u8>>;
 
 pub(super) fn document(report: &Report) -> String {

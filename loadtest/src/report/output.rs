@@ -1,5 +1,6 @@
 //! Where a report goes.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -41,13 +42,28 @@ impl Output {
         command: impl FnOnce() -> Result<Report, LoadError>,
     ) -> Result<bool, LoadError> {
         self.paths().try_for_each(|path| check_path(path))?;
-        let report = command()?;
+        if BTreeSet::from_iter(self.paths()).len() < self.paths().count() {
+            return Err(LoadError::Usage("two reports would go to the same file".into()));
+        }
+        let report = command().inspect_err(|error| self.write_failure(error))?;
         // Files first: Ctrl-C also ends the reader of a pipe.
         let written = self.files().map(|(path, format)| write_file(path, &format(&report)));
         let written = Vec::from_iter(written);
         let printed = self.print(&report);
         printed.map_err(|error| LoadError::file("cannot write", Path::new("the report"), error))?;
         written.into_iter().collect::<Result<(), _>>().map(|()| report.has_passed)
+    }
+
+    /// Tells a pipeline why nothing ran, so that it does not publish the files of an earlier run.
+    fn write_failure(&self, error: &LoadError) {
+        let summary = error.to_string();
+        let tests = junit::TestSuite::of_failure(&summary);
+        let report =
+            Report { title: "nothing was run".into(), summary, tests, ..Report::default() };
+        // The caller reports the first error.
+        let _ = self.junit_file.as_ref().map(|path| write_file(path, &junit::document(&report)));
+        let _ =
+            self.markdown_file.as_ref().map(|path| write_file(path, &markdown::summary(&report)));
     }
 
     fn print(&self, report: &Report) -> io::Result<()> {

@@ -141,7 +141,7 @@ impl RunReport {
         table
     }
 
-    fn settings_table(&self) -> Table {
+    pub(super) fn settings_table(&self) -> Table {
         let mut table = Table::new(3, &["workload", "settings", "thresholds"]);
         for workload in &self.workloads {
             let settings = workload.settings.iter().map(|(key, value)| format!("{key} = {value}"));

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::charts::member_charts;
-use super::{Chart, MemberReport, Report, RowResult, RunReport, WorkloadReport, load_charts};
+use super::{
+    Chart, MemberReport, Report, RowResult, RunReport, Thresholds, WorkloadReport, load_charts,
+};
 use crate::format::{Table, count, megabytes, milliseconds, number};
 
 #[derive(Debug, Clone, Serialize)]
@@ -17,7 +19,7 @@ pub(crate) struct ServerVerdict {
 }
 
 /// Ratios divide the figures of the first server by those of the others.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct SideBySide {
     pub(crate) verdicts: Vec<ServerVerdict>,
     figures: Vec<Figure>,
@@ -25,6 +27,8 @@ pub(crate) struct SideBySide {
     errors: BTreeMap<[String; 3], u64>,
     /// With their headings.
     charts: Vec<(String, Vec<Chart>)>,
+    /// The settings of each profile, with their headings.
+    loads: Vec<(String, Table)>,
 }
 
 /// A row of the table.
@@ -45,6 +49,9 @@ struct Cell {
     has_failed: bool,
 }
 
+/// With fewer calls or events, a p99 is the latency of some single calls.
+const P99_SAMPLES_MIN: u64 = 1000;
+
 /// The name, the format and the value of a figure of a whole run.
 type RunFigure = (&'static str, fn(f64) -> String, fn(&RunReport) -> Option<f64>);
 
@@ -53,7 +60,10 @@ const RUN_FIGURES: [RunFigure; 7] = [
     ("events a second", number, |run| {
         run.rows(true).map(|row| row.rate).reduce(|sum, rate| sum + rate)
     }),
-    ("errors", number, |run| Some(run.workloads.iter().map(|row| row.error_count as f64).sum())),
+    ("errors and violations", number, |run| {
+        let violations = run.workloads.iter().flat_map(|row| row.violations.values());
+        Some(run.workloads.iter().map(|row| &row.error_count).chain(violations).sum::<u64>() as f64)
+    }),
     ("CPU cores of the busiest member", number, |run| {
         run.members.iter().filter_map(|member| member.mean(|it| it.cpu_cores)).reduce(f64::max)
     }),
@@ -86,7 +96,7 @@ impl SideBySide {
             details: Vec::new(),
         };
         let verdicts = servers.iter().map(verdict).collect();
-        Self { verdicts, figures: Vec::new(), errors: BTreeMap::new(), charts: Vec::new() }
+        Self { verdicts, ..Self::default() }
     }
 
     /// `values` has an element for each server. A figure that no server has is left out.
@@ -127,15 +137,31 @@ impl SideBySide {
                 self.add_errors(&format!("{work}: {}", row.name), &server, &row.violations);
             }
         }
-        self.add_run_figures(work, sides);
-        self.add_run_charts(work, &Vec::from_iter(sides.iter().map(|runs| shown_run(runs))));
+        let first = sides[0][0];
+        let has_one_load =
+            sides.iter().flatten().all(|run| run.load_settings() == first.load_settings());
+        let shown = Vec::from_iter(sides.iter().map(|runs| shown_run(runs)));
+        self.add_run_figures(work, sides, has_one_load);
+        self.add_run_charts(work, &shown);
+        let has_same_thresholds = shown.iter().all(|run| run.thresholds() == first.thresholds());
+        if has_one_load && has_same_thresholds {
+            self.loads.push((format!("{work}: the load"), first.settings_table()));
+            return;
+        }
+        let difference = if has_one_load { "thresholds" } else { "loads" };
+        for (verdict, run) in self.verdicts.iter_mut().zip(shown) {
+            verdict
+                .details
+                .push(format!("The runs had different {difference}, which are listed below."));
+            self.loads
+                .push((format!("{work}: the load of {}", verdict.server), run.settings_table()));
+        }
     }
 
-    fn add_run_figures(&mut self, work: &str, sides: &[Vec<&RunReport>]) {
+    fn add_run_figures(&mut self, work: &str, sides: &[Vec<&RunReport>], has_ratio: bool) {
         let first = sides[0][0];
         let all = || sides.iter().flatten();
-        let has_ratio = all().all(|run| run.scale == first.scale);
-        if !has_ratio || all().any(|run| run.limit.is_some()) {
+        if all().any(|run| run.scale != first.scale || run.limit.is_some()) {
             let scales = sides.iter().map(|runs| median_of(runs, |run| Some(run.scale as f64)));
             self.add_figure(work, first.unit.as_deref().unwrap_or("scale"), scales, number);
         }
@@ -151,7 +177,10 @@ impl SideBySide {
             }
         }
         for row in rows {
-            let name = format!("p99 of {}", row.name);
+            let mut name = format!("p99 of {}", row.name);
+            if row.latency.count < P99_SAMPLES_MIN {
+                name += &format!(" (from only {})", count(row.latency.count));
+            }
             let cells = sides.iter().map(|runs| Cell::of_workload(runs, &row.name)).collect();
             self.push(Figure { work: work.to_owned(), name, cells, has_ratio });
         }
@@ -183,6 +212,9 @@ impl SideBySide {
         report.add_table("Errors", errors);
         for (heading, charts) in self.charts {
             report.add_charts(&heading, charts);
+        }
+        for (heading, table) in self.loads {
+            report.add_page_table(&heading, table);
         }
         report.servers = self.verdicts;
     }
@@ -229,11 +261,11 @@ impl ServerVerdict {
     }
 }
 
-/// The run whose verdict and charts the page has: a failed run, or else the run with the median p99.
+/// The run whose verdict and charts the page has: the slowest failed run, or else the run with the median p99.
 fn shown_run<'a>(runs: &[&'a RunReport]) -> &'a RunReport {
     let mut sorted = runs.to_vec();
     sorted.sort_by(|one, other| one.latency().p99_ms.total_cmp(&other.latency().p99_ms));
-    sorted.iter().find(|run| !run.verdict.passed).unwrap_or(&sorted[sorted.len() / 2])
+    sorted.iter().rfind(|run| !run.verdict.passed).unwrap_or(&sorted[sorted.len() / 2])
 }
 
 /// A run that was stopped cannot be compared with a complete run, so it does not count.
@@ -269,15 +301,28 @@ impl Cell {
         if let Some(max_ms) = rows().find_map(|row| row.thresholds.p99_ms) {
             cell.text += &format!(" (≤ {})", milliseconds(max_ms));
         }
-        cell.has_failed = rows().any(|row| row.result == RowResult::Failed);
-        if cell.has_failed {
-            cell.text.insert_str(0, "FAIL: ");
+        let failed = rows().filter(|row| row.result == RowResult::Failed).count();
+        cell.has_failed = failed > 0;
+        match (failed, runs.len()) {
+            (0, _) => {}
+            (_, 1) => cell.text += "; the workload failed",
+            (_, all) => cell.text += &format!("; {failed} of {all} runs failed"),
         }
         cell
     }
 }
 
 impl RunReport {
+    /// What decides the load, without the number of connections, which follows the endpoints.
+    fn load_settings(&self) -> (u64, Vec<(&String, &String)>) {
+        let settings = self.workloads.iter().flat_map(|row| &row.settings);
+        (self.scale, settings.filter(|(key, _)| *key != "connections").collect())
+    }
+
+    fn thresholds(&self) -> Vec<Thresholds> {
+        self.workloads.iter().map(|row| row.thresholds).collect()
+    }
+
     fn workload(&self, name: &str) -> Option<&WorkloadReport> {
         self.workloads.iter().find(|row| row.name == name)
     }
@@ -355,8 +400,17 @@ mod tests {
         assert!(page.verdicts[1].details[0].ends_with("(1 of 3 runs failed)"));
         assert_eq!(
             page.table().rows.last().unwrap(),
-            &["p99 of puts", "2 ms", "FAIL: 4 ms", "0.50"]
+            &["p99 of puts (from only 1)", "2 ms", "4 ms; 1 of 3 runs failed", "0.50"]
         );
+    }
+
+    #[test]
+    fn runs_of_different_rates_have_no_ratios_and_say_so() {
+        let mut other = run(1, 4.0, true);
+        other.workloads[0].settings.insert("rate".into(), "5".into());
+        let page = page([&[run(1, 2.0, true)], &[other]]);
+        assert_eq!(page.table().rows.last().unwrap()[3], "-");
+        assert!(page.verdicts.iter().all(|it| it.details[1].contains("different loads")));
     }
 
     #[test]

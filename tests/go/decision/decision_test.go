@@ -66,6 +66,11 @@ func addUsers(t *testing.T, s *harness.Server) {
 	s.EnableAuth(t)
 }
 
+// members returns the manual's list of three endpoints.
+func members(network string) string {
+	return fmt.Sprintf("https://%[1]s1:2379,https://%[1]s2:2379,https://%[1]s3:2379", network)
+}
+
 func TestManualLeadsFromARecordingToAComparison(t *testing.T) {
 	const quick = "--bcrypt-cost=4"
 	etcd, castd := harness.StartReference(t, quick), harness.StartAlone(t, quick)
@@ -78,7 +83,7 @@ func TestManualLeadsFromARecordingToAComparison(t *testing.T) {
 	harness.Fatal(t, os.Symlink(harness.ToolPath("loadtest"), filepath.Join(dir, "loadtest")))
 	// Other tests share the machine, so the runs are short, and their threshold is high.
 	steps := harness.Guide(t, "docs/LOADTEST.md", "From your cluster to a decision",
-		"https://10.0.0.1:2379", etcd.URL(), "https://10.0.1.1:2379", castd.URL(), "root:secret", "root:x",
+		members("10.0.0."), etcd.URL(), members("10.0.1."), castd.URL(), "root:secret", "root:x",
 		"ca.crt", security.CAFile, "client.crt", security.CertFile, "client.key", security.KeyFile,
 		"--duration 1m", "--duration 5s", `"100ms"`, `"1m"`, "--scale 200 ", "--scale 200 --duration 5s ",
 		"--members 3", "--members 3 --rounds 1 --seconds 3")
@@ -125,7 +130,7 @@ func checkDoubledFleet(t *testing.T, text string) {
 	harness.Equal(t, "watchers", watchers, 2*2*agents)
 	harness.Equal(t, "leases", leases, fmt.Sprint(2*agents))
 	// The number of etcd's connections is an estimate, and each workload has a few more.
-	if connections := report.Members[0].Series[0].Connections; connections < 1.8*agents || connections > 3*agents {
+	if connections := report.Members[0].Series[0].Connections; connections < 1.8*agents || connections > 2*agents+45 {
 		t.Errorf("%v connections stand for twice %d agents", connections, agents)
 	}
 }

@@ -126,7 +126,7 @@ func TestPageOfComparisonNamesTheServerThatFailed(t *testing.T) {
 	t.Parallel()
 	page := filepath.Join(t.TempDir(), "report.html")
 	work := profile(t, `name = "<mark>", kind = "put", rate = 50, keys = 10, value_size = "100..20KB", watchers = 1`)
-	run := start(t, nil, "compare --rounds 1 --warmup 0 --seconds 3 --etcd-arg=--max-request-bytes=15000 --work", work,
+	run := start(t, nil, "compare --rounds 1 --warmup 0 --seconds 3 --max-errors 9 --etcd-arg=--max-request-bytes=15000 --work", work,
 		"--castd", harness.Binary(), "--etcd", harness.Etcd(t, "3.7"), "--html", page)
 	contains(t, run.exit(1), "PASS: castd\n", "FAIL: etcd 3.")
 	document := open(t, page)

@@ -52,4 +52,9 @@ func TestFilesForPipelinesHaveEachResultAndKeepNamesAsText(t *testing.T) {
 	harness.Matches(t, text, `^## FAIL: `)
 	contains(t, text, `| &lt;b a="1"&gt;\]\]&gt;&amp;\|\[x\](y)\\n\# `, "| quick | ok |")
 	harness.Equal(t, "has markup of a name", strings.ContainsAny(text, "<\x1b") || strings.Contains(text, "\n# "), false)
+
+	start(t, nil, "run --endpoints", harness.FreeURL(), "--junit", junit, "--markdown", summary, path).exit(2)
+	contains(t, readText(t, junit), `tests="1" failures="1"`, "cannot read")
+	harness.Matches(t, readText(t, summary), `^## FAIL: .*cannot read`)
+	contains(t, start(t, nil, "run --junit", junit, "--html", junit, path).exit(2), "the same file")
 }

@@ -119,3 +119,19 @@ func TestSingleCommandOutlastsARestart(t *testing.T) {
 	waitForPuts()
 	put.interrupt().exit(1)
 }
+
+func TestSingleCommandsSideBySideRaiseNoAlarm(t *testing.T) {
+	onBoth(t, func(t *testing.T, s *harness.Server) {
+		var commands []*process
+		for range 6 {
+			commands = append(commands, start(t, nil, "put --value-size 50k --clients 8 --duration 1h --endpoints", s.URL()))
+		}
+		for _, command := range commands {
+			// A command that starts late finds no room, and has another exit status.
+			harness.Equal(t, "has failed", command.Wait() != nil, true)
+			contains(t, command.stderr(), "quota")
+		}
+		_, err := s.Client(t).Put(harness.Context(t, patience), "next", "value")
+		harness.Fatal(t, err)
+	}, "--quota-backend-bytes=16000000")
+}

@@ -192,3 +192,10 @@ func TestRateOfZeroHoldsKeysLeasesAndWatchersWithoutACall(t *testing.T) {
 		}
 	})
 }
+
+func TestRareWorkloadIsMeasuredOnceAfterTheWarmUp(t *testing.T) {
+	t.Parallel()
+	rare := profile(t, `name = "a", kind = "put", rate = 0.01`)
+	result := decode[report](start(t, variables(harness.StartAlone(t)), "run --warmup 1s --duration 2s --json", rare), 0)
+	harness.Equal(t, "calls", result.Workloads[0].Latency.Count, 1)
+}

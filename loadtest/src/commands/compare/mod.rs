@@ -132,12 +132,27 @@ pub(crate) struct CompareArgs {
     /// End the servers with SIGTERM instead of SIGKILL, so that instrumented ones write their profiles.
     #[arg(long)]
     sigterm: bool,
-    /// More failures than this make the exit status 1. So does any broken guarantee.
+    /// More failures than this make the exit status 1. So does any broken guarantee or failed profile.
     #[arg(long, default_value = "0")]
     max_errors: u64,
 }
 
 impl CompareArgs {
+    /// Such as `3 members, TLS and users`.
+    fn setup(&self) -> String {
+        let members = match self.members {
+            0 | 1 => "one member".to_owned(),
+            members => format!("{members} members"),
+        };
+        let security = match (self.tls, self.auth) {
+            (true, true) => ", TLS and users",
+            (true, false) => " and TLS",
+            (false, true) => " and users",
+            (false, false) => "",
+        };
+        members + security
+    }
+
     pub(crate) fn output(&self) -> Output {
         Output {
             html_file: self.html.clone(),
@@ -233,7 +248,7 @@ pub(crate) fn run(args: &CompareArgs) -> Result<Report, LoadError> {
     let medians = summary::medians(&rounds);
     let ratios = summary::ratios(&medians, &binaries[0].name);
     let servers = binaries.into_iter().map(|binary| binary.name).collect();
-    let comparison = Comparison { facts, medians, ratios, rounds, servers };
+    let comparison = Comparison { facts, medians, ratios, rounds, servers, setup: args.setup() };
     let report = comparison.report(args.max_errors, args.seconds.as_secs_f64());
     // The results are printed even if the file cannot be written.
     if let Some(path) = &args.markdown

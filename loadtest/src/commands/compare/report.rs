@@ -1,5 +1,8 @@
 //! The results of a comparison as JSON, as Markdown, and as a page.
 
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
 use serde::Serialize;
 
 use super::environment::Facts;
@@ -19,6 +22,9 @@ pub(super) struct Comparison {
     /// The results of the first server are divided by those of the others.
     #[serde(skip)]
     pub(super) servers: Vec<String>,
+    /// The members and the security of each cluster, in words.
+    #[serde(skip)]
+    pub(super) setup: String,
 }
 
 #[derive(Serialize)]
@@ -32,21 +38,27 @@ impl Comparison {
     /// `seconds` is the length of the measured windows. The report's listing is Markdown.
     pub(super) fn report(&self, failures_max: u64, seconds: f64) -> Report {
         let page = self.side_by_side(failures_max, seconds);
-        let is_sound = self.rounds.iter().flatten().all(|row| row.broken_guarantees == 0);
-        let failures: u64 = self.medians.iter().map(|row| row.failures).sum();
+        let others = self.rounds.iter().flatten().filter(|row| row.run.is_none());
+        let has_passed = page.verdicts.iter().all(|verdict| verdict.passed)
+            && others.map(|row| row.failures).sum::<u64>() <= failures_max;
         let json = Json { verdicts: &page.verdicts, comparison: self };
         let mut report = Report {
-            title: format!("{}, one after the other on one machine", self.servers.join(" and ")),
+            title: format!(
+                "{}, each with {}, one after the other on one machine, {}",
+                self.servers.join(" and "),
+                self.setup,
+                Timestamp::now().strftime("%F %R UTC")
+            ),
             listing: Some(self.markdown(&page.verdicts)),
-            ..Report::new(is_sound && failures <= failures_max, &json)
+            ..Report::new(has_passed, &json)
         };
         let heading = match self.rounds.len() {
             1 => "Figures of one round".to_owned(),
             rounds => format!("Medians of {rounds} rounds"),
         };
         page.write_to(&mut report, &heading);
-        let mut method = Table::new(1, &["fact"]);
-        self.facts.lines().into_iter().for_each(|fact| method.push([fact]));
+        let mut method = Table::new(1, &["machine, servers and command"]);
+        self.facts.lines().into_iter().for_each(|fact| method.push([fact.replace('`', "")]));
         report.add_page_table("How it was measured", method);
         report
     }
@@ -76,6 +88,9 @@ impl Comparison {
                 works.push(&row.work);
             }
         }
+        let file_name = |work: &str| work.rsplit('/').next().unwrap_or(work).to_owned();
+        let are_file_names_unique =
+            BTreeSet::from_iter(works.iter().copied().map(file_name)).len() == works.len();
         for work in works {
             let runs = |server: &String| -> Vec<&RunReport> {
                 self.rows(work, server).filter_map(|row| row.run.as_deref()).collect()
@@ -83,8 +98,10 @@ impl Comparison {
             let sides = Vec::from_iter(self.servers.iter().map(runs));
             if sides[0].is_empty() {
                 self.add_work(&mut page, work, seconds);
+            } else if are_file_names_unique {
+                page.add_runs(&file_name(work), &sides);
             } else {
-                page.add_runs(work.rsplit('/').next().unwrap_or(work), &sides);
+                page.add_runs(work, &sides);
             }
         }
         for verdict in &mut page.verdicts {

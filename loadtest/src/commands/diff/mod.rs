@@ -107,18 +107,7 @@ impl Diff {
 
     /// It has passed if nothing became worse.
     pub(crate) fn report(&self) -> Report {
-        Report {
-            summary: self.conclusion(),
-            listing: Some(self.to_string()),
-            ..Report::new(self.worse == 0, self)
-        }
-    }
-
-    fn conclusion(&self) -> String {
-        match (self.better, self.worse) {
-            (0, 0) => "no change that the spread supports".into(),
-            (better, worse) => format!("changed: {better} better, {worse} worse"),
-        }
+        Report { listing: Some(self.to_string()), ..Report::new(self.worse == 0, self) }
     }
 
     fn compare_figures(&mut self, sides: [&[Run]; 2]) {
@@ -233,8 +222,8 @@ fn means(sides: [&[Run]; 2], of: fn(&Run) -> Option<f64>) -> Option<(f64, f64)> 
     Some((mean(&before?), mean(&after?)))
 }
 
-impl fmt::Display for Diff {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Diff {
+    fn table(&self) -> Table {
         let headings =
             ["workload", "metric", "finding", "before", "after", "change", "95% interval"];
         let mut table = Table::new(3, &headings);
@@ -265,11 +254,21 @@ impl fmt::Display for Diff {
                 change.interval.map_or("-".into(), |ends| ends.map(signed).join(" to ")),
             ]);
         }
+        table
+    }
+}
+
+impl fmt::Display for Diff {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let table = self.table();
         if !table.is_empty() {
             writeln!(out, "{table}")?;
         }
         self.notes.iter().try_for_each(|note| writeln!(out, "{}", printable(note)))?;
-        writeln!(out, "{}", self.conclusion())
+        match (self.better, self.worse) {
+            (0, 0) => writeln!(out, "no change that the spread supports"),
+            (better, worse) => writeln!(out, "changed: {better} better, {worse} worse"),
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use super::Diff;
 use crate::error::LoadError;
 use crate::format::Table;
 use crate::report::{Report, RunReport, SideBySide, read_json};
@@ -9,18 +10,27 @@ use crate::report::{Report, RunReport, SideBySide, read_json};
 /// Puts the runs of both sides into the page of `report`. Ratios divide the later runs by the earlier runs.
 pub(crate) fn add_page(
     report: &mut Report,
+    diff: &Diff,
     before: &[&Path],
     after: &[&Path],
 ) -> Result<(), LoadError> {
     let sides = [read_runs(after)?, read_runs(before)?];
     let names = names(sides.each_ref().map(|runs| runs[0].programs()));
     let mut page = SideBySide::new(&names);
-    page.add_runs(&sides[0][0].profile, &sides.each_ref().map(Vec::from_iter));
+    let mut profiles = Vec::from_iter(sides.iter().map(|runs| &runs[0].profile[..]));
+    profiles.dedup();
+    let work = profiles.join(" and ");
+    page.add_runs(&work, &sides.each_ref().map(Vec::from_iter));
     let has_repeats = sides.iter().any(|runs| runs.len() > 1);
     page.write_to(report, if has_repeats { "Medians of all runs" } else { "Figures" });
-    report.title = format!("{} beside {}: {}", names[0], names[1], sides[0][0].profile);
+    report.title = format!("{} beside {}: {work}", names[0], names[1]);
 
-    let mut method = Table::new(2, &["side", "fact"]);
+    report.add_page_table(
+        &format!("Whether the spread supports a change from {} to {}", names[1], names[0]),
+        diff.table(),
+    );
+
+    let mut method = Table::new(2, &["cluster", "run"]);
     for (name, runs) in names.iter().zip(&sides) {
         for run in runs {
             let endpoints = Vec::from_iter(run.members.iter().map(|member| &member.endpoint[..]));
@@ -31,7 +41,6 @@ pub(crate) fn add_page(
         }
         runs[0].notes.iter().for_each(|note| method.push([name.clone(), note.clone()]));
     }
-    method.push([names[0].clone(), report.summary.clone()]);
     report.add_page_table("How it was measured", method);
     Ok(())
 }

@@ -37,6 +37,7 @@ const HEAD: &str = "\
 # - How many keys a deletion removes. Each one below removes one key.
 # - Whether reads are serializable, only count, or only list keys, and how long locks are held.
 # - Which watchers see which writes, and whether they ask for `prev_kv`.
+# - The connections of etcd. They are its open files, which are more for a while after a burst.
 # - The TTLs of leases, and how many keys each has. A TTL below is only long enough.
 # - The latency that your clients need. The threshold below is a suggestion.
 ";
@@ -171,7 +172,8 @@ impl Draft {
         if rate < RATE_MIN {
             self.line("rate = 0");
         } else {
-            self.set_scaled("rate", rate);
+            let three_digits = format!("{rate:.2e}").parse().unwrap_or(rate);
+            self.set_scaled("rate", three_digits);
         }
     }
 

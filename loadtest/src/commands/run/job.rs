@@ -42,6 +42,7 @@ pub(super) struct Job {
     prefills: bool,
     leases: Option<Leases>,
     watch: Option<WatchOptions>,
+    watch_connections: usize,
     thresholds: Thresholds,
     watch_thresholds: Thresholds,
     /// Records the watchers' events. `plan.meter` records the calls.
@@ -84,13 +85,23 @@ impl Job {
         let clients = spec.raised_clients.unwrap_or(DEFAULT_CLIENTS);
         let rate = spec.rate.map(|rate| rate.at(scale));
         // Otherwise the calls of all workloads with round rates would be due at the same moments.
-        let interval = rate.map_or(0.0, f64::recip).min(OFFSET_SECONDS_MAX);
-        let offset =
-            Duration::from_secs_f64(interval * index as f64 / profile.workloads.len() as f64);
+        let interval = rate.map_or(0.0, f64::recip);
+        let place = index as f64 / profile.workloads.len() as f64;
+        let mut offset = Duration::from_secs_f64(interval.min(OFFSET_SECONDS_MAX) * place);
+        // The only call of a rare workload must not fall into the warm-up.
+        if interval > common.duration.as_secs_f64() {
+            offset += common.warmup;
+        }
+        let own_connections = count(spec.connections, scale, connections as u64) as usize;
+        // The connections of a `watch` workload are those of its watchers.
+        let (call_connections, watch_connections) = match spec.kind {
+            Kind::Watch => (own_connections.min(connections), own_connections),
+            _ => (own_connections, common.endpoints.len()),
+        };
         let meter = || Meter::with_phases(profile.phases().map(|(_, time)| time.start).collect());
         let plan = Plan {
             clients: count(spec.clients, scale, clients) as usize,
-            connections: count(spec.connections, scale, connections as u64) as usize,
+            connections: call_connections,
             threads,
             rate,
             offset,
@@ -101,7 +112,7 @@ impl Job {
             && spec.kind == Kind::Watch
         {
             options.streams =
-                count(spec.streams, scale, options.streams.max(plan.connections) as u64) as usize;
+                count(spec.streams, scale, options.streams.max(watch_connections) as u64) as usize;
         }
         let of_calls = spec.thresholds.or(profile.thresholds);
         let of_events = spec.watch_thresholds.or(ThresholdSpec { min_rate: None, ..of_calls });
@@ -126,6 +137,7 @@ impl Job {
             value_bytes,
             value_check,
             watch,
+            watch_connections,
         })
     }
 
@@ -159,14 +171,6 @@ impl Job {
         Some(format!("{name}: values below {bytes} bytes are too short to be checked."))
     }
 
-    fn watch_connections(&self) -> usize {
-        if self.spec.kind == Kind::Watch {
-            self.plan.connections
-        } else {
-            self.plan.endpoints.len()
-        }
-    }
-
     fn prefill_puts(&self) -> u64 {
         match (self.spec.kind, &self.watch) {
             (Kind::Watch, Some(watch)) if watch.scenario == Scenario::Past => watch.history,
@@ -181,7 +185,7 @@ impl Job {
         let streams = self.watch.as_ref().map_or(0, |it| it.streams as u64);
         let slow = self.watch.as_ref().filter(|it| it.scenario == Scenario::Slow);
         Demand {
-            connections: (self.watch_connections() + (*connections).min(clients * endpoints.len()))
+            connections: (self.watch_connections + (*connections).min(clients * endpoints.len()))
                 as u64,
             clients: *clients as u64,
             watch_streams: streams.min(watchers) + slow.map_or(0, |it| it.stopped),
@@ -249,7 +253,7 @@ impl Job {
     }
 
     fn watchers(&self, options: &WatchOptions) -> Watchers {
-        let connections = self.watch_connections();
+        let connections = self.watch_connections;
         let mut plan = Plan { connections, meter: self.events.clone(), ..self.plan.clone() };
         if options.scenario == Scenario::Slow {
             plan.duration = (plan.duration - options.stop_for) / 2;
@@ -336,7 +340,11 @@ impl Job {
         settings.remove("name");
         let mut set = |key: &str, value: u64| settings.insert(key.to_owned(), value.to_string());
         set("clients", self.plan.clients as u64);
-        set("connections", self.plan.connections as u64);
+        let is_watch = self.spec.kind == Kind::Watch;
+        set(
+            "connections",
+            if is_watch { self.watch_connections } else { self.plan.connections } as u64,
+        );
         set("keys", self.keys.count());
         set("key_size", self.keys.key_bytes() as u64);
         if let Some(options) = &self.watch {

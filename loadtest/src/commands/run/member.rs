@@ -10,7 +10,7 @@ use tonic::Code;
 
 use super::metrics::{MetricsSource, Series};
 use super::outages::OutageLog;
-use super::resources::{Demand, Resource, free_connections, free_memory, quota_room};
+use super::resources::{Demand, Resource, burst_bytes, free_connections, free_memory, quota_room};
 use super::sample::SIZE;
 use super::{CALL_TIMEOUT, STALL_SECONDS_MIN};
 use crate::client::{CallError, Endpoint, Scrape, Session};
@@ -148,6 +148,12 @@ impl Member {
 
     pub(super) async fn sample(&self, begin: Instant, budget: &WriteBudget) {
         self.series.add(self.scrape(budget).await, begin);
+    }
+
+    /// The total of bytes that a single command may have written, until the next size arrives.
+    pub(super) fn burst_limit_bytes(&self) -> Option<u64> {
+        let room = *self.rooms.borrow().get(&Resource::Quota)?;
+        Some(room.included.saturating_add(burst_bytes(self.quota_bytes?, room.left)))
     }
 
     pub(super) fn is_answering(&self) -> bool {

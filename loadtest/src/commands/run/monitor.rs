@@ -40,6 +40,8 @@ pub(super) struct Monitor {
     pub(super) unseen: Vec<String>,
     pub(super) budget: Arc<WriteBudget>,
     demands: Vec<Demand>,
+    /// Whether unknown generators may write to the cluster too.
+    limits_bursts: bool,
     /// Number of runs that share the room.
     generators: Cell<u64>,
     /// The resource that limits each account of the budget, and its member.
@@ -61,6 +63,7 @@ impl Monitor {
     /// As [`Monitor::new`], but only the quota limits the budget.
     pub(super) async fn of_quota(settings: &Settings) -> Result<Self, LoadError> {
         let mut monitor = Self::connect(&settings.endpoints, settings).await?;
+        monitor.limits_bursts = true;
         for member in monitor.all() {
             member.rooms.borrow_mut().retain(|resource, _| *resource == Resource::Quota);
         }
@@ -121,6 +124,7 @@ impl Monitor {
             unseen,
             budget: Arc::default(),
             demands: Vec::new(),
+            limits_bursts: false,
             generators: Cell::new(1),
             scarcest: RefCell::default(),
         })
@@ -239,6 +243,14 @@ impl Monitor {
     }
 
     fn update_budget(&self) {
+        // A member that is down must not pause the calls to the others.
+        let limits =
+            self.all().filter(|it| it.is_answering()).filter_map(Member::burst_limit_bytes);
+        if self.limits_bursts
+            && let Some(total_bytes) = limits.min()
+        {
+            self.budget.pause_beyond(total_bytes);
+        }
         if !self.budget.is_exhausted() {
             let accounts = [&self.budget.bytes, &self.budget.changes];
             self.scarcest
@@ -309,6 +321,17 @@ impl Monitor {
     pub(super) async fn quota_use(&self) -> Option<QuotaUse> {
         let uses = join_all(self.all().filter(|it| it.is_answering()).map(Member::quota_use)).await;
         uses.into_iter().flatten().max_by(|one, other| one.share().total_cmp(&other.share()))
+    }
+
+    /// A sentence for the report, if the cluster has members outside `--endpoints`.
+    pub(super) fn idle_members_note(&self) -> Option<String> {
+        let others = Vec::from_iter(self.others.iter().map(|member| member.endpoint.to_string()));
+        (!others.is_empty()).then(|| {
+            format!(
+                "Not in --endpoints, and so without clients unless a balancer leads to them: {}.",
+                others.join(", ")
+            )
+        })
     }
 
     pub(super) fn reports(&self) -> Vec<MemberReport> {

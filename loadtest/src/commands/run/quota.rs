@@ -33,6 +33,9 @@ pub(crate) fn within_quota<T: Send>(
                 () = until(|| thread.is_finished()) => {}
                 () = monitor.guard_sizes() => {}
             }
+            if monitor.budget.has_paused() {
+                warn("calls were paused to spare the quota, so the rate is not the server's limit");
+            }
             let full_member = monitor.exhausted().map(|(_, member)| member);
             match (thread.join().map_err(|_| LoadError::Thread)?, full_member) {
                 // The guard has stopped the puts that prepare the workload.

@@ -12,6 +12,8 @@ const CONNECTIONS_SHARE: f64 = 0.9;
 const RESERVED_DESCRIPTORS: f64 = 150.0;
 /// Growth of a store for each byte written: pages may be half empty.
 const STORE_FACTOR: f64 = 2.0;
+/// This many single commands can start at once without filling the quota.
+const SINGLE_COMMANDS_MAX: f64 = 16.0;
 /// Growth of the used disk space for each byte written, including the WAL.
 const DISK_FACTOR: f64 = 3.0;
 const INODES_MIN: f64 = 100.0;
@@ -131,6 +133,13 @@ pub(super) fn free_memory(scrape: &Scrape) -> Option<u64> {
 /// Bytes that may still be written below a quota.
 pub(super) fn quota_room(quota_bytes: u64, size_bytes: i64) -> u64 {
     ((quota_bytes as f64 * SHARE - size_bytes as f64) / STORE_FACTOR) as u64
+}
+
+/// The bytes that a single command may write before the member's size shows them. `room_bytes` is the
+/// [`quota_room`]. Single commands do not know of each other, so each takes a small part of what is free.
+pub(super) fn burst_bytes(quota_bytes: u64, room_bytes: u64) -> u64 {
+    let free_bytes = STORE_FACTOR * room_bytes as f64 + (1.0 - SHARE) * quota_bytes as f64;
+    (free_bytes / SINGLE_COMMANDS_MAX) as u64
 }
 
 /// The client connections of a server. etcd reports only its descriptors.

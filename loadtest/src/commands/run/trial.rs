@@ -186,6 +186,7 @@ impl<'a> Trial<'a> {
         report.exhausted =
             self.monitor.exhausted().map(|(it, member)| format!("the {} of {member}", it.name()));
         report.notes.extend(build_note());
+        report.notes.extend(self.monitor.idle_members_note());
         report.notes.extend(self.monitor.unseen.iter().cloned());
         report.notes.extend(self.plan.endpoints.iter().filter_map(Endpoint::stream_limit_note));
         let pauses =

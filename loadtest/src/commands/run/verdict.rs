@@ -148,6 +148,10 @@ impl WorkloadReport {
         })
     }
 
+    fn idle_finding(&self) -> String {
+        format!("{}: nothing was measured in the window", printable(&self.name))
+    }
+
     /// Advice for a row that has missed a percentile with only a few slow calls.
     fn uncertainty(&self) -> Option<String> {
         let missed = self.missed_latencies().find(|it| it.is_uncertain)?;
@@ -276,9 +280,7 @@ impl RunReport {
                 RowResult::Failed => {
                     reasons.push(format!("{name}: {}", workload.reasons.join("; ")))
                 }
-                RowResult::Idle => {
-                    findings.push(format!("{name}: nothing was measured in the window"))
-                }
+                RowResult::Idle => findings.push(workload.idle_finding()),
             }
         }
         let is_unmeasured =
@@ -359,7 +361,8 @@ impl RunReport {
         let limited_by = failed.and_then(|step| step.verdict.limited_by);
         let at_least = if limit.is_exact() { "" } else { "at least " };
         let mut failure = None;
-        let mut findings = Vec::new();
+        let idle = self.workloads.iter().filter(|it| it.result == RowResult::Idle);
+        let mut findings = Vec::from_iter(idle.map(WorkloadReport::idle_finding));
         if let Some(step) = failed {
             let with_load = |text: &String| format!("With {}: {text}", self.load(step.scale));
             failure = step.verdict.reasons.first().or(Some(&step.verdict.summary)).map(with_load);

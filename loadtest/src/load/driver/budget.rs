@@ -9,6 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 pub(crate) struct WriteBudget {
     pub(crate) bytes: Account,
     pub(crate) changes: Account,
+    /// Beyond this total of bytes, calls wait until the members have reported their sizes again. 0 for no limit.
+    pause_bytes: AtomicU64,
+    has_paused: AtomicBool,
 }
 
 /// The most that a call writes.
@@ -22,6 +25,25 @@ impl WriteBudget {
     /// Stays true once the budget was exceeded.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.bytes.is_exhausted() || self.changes.is_exhausted()
+    }
+
+    pub(crate) fn pause_beyond(&self, total_bytes: u64) {
+        self.pause_bytes.store(total_bytes.max(1), Relaxed);
+    }
+
+    /// Whether any call had to wait.
+    pub(crate) fn has_paused(&self) -> bool {
+        self.has_paused.load(Relaxed)
+    }
+
+    /// Whether the next call has to wait.
+    pub(super) fn must_pause(&self) -> bool {
+        let must_pause =
+            (1..self.bytes.sent.load(Relaxed)).contains(&self.pause_bytes.load(Relaxed));
+        if must_pause {
+            self.has_paused.store(true, Relaxed);
+        }
+        must_pause
     }
 
     /// Returns whether a call may be sent.

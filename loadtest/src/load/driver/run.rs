@@ -242,10 +242,17 @@ struct Shared {
 impl Shared {
     /// Waits until the next call is due. Returns when it was due, or `None` at the end.
     async fn next_call(&self) -> Option<Instant> {
-        let due = match &self.pacer {
-            None => Instant::now(),
-            Some(pacer) => pacer.next().await?,
+        let scheduled = match &self.pacer {
+            None => None,
+            Some(pacer) => Some(pacer.next().await?),
         };
+        while self.plan.budget.as_ref().is_some_and(|budget| budget.must_pause())
+            && !self.plan.is_stopped()
+            && Instant::now() < self.window.end
+        {
+            Box::pin(tokio::time::sleep(POLL)).await;
+        }
+        let due = scheduled.unwrap_or_else(Instant::now);
         let is_over = due >= self.window.end || self.plan.is_stopped();
         let is_exhausted = due >= self.window.begin && !self.limit.take();
         let fits = || self.plan.budget.as_ref().is_none_or(|budget| budget.take(self.call_cost));
