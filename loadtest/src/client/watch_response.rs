@@ -162,6 +162,7 @@ impl<'a> Event<'a> {
         Ok(Some(previous))
     }
 
+    #[inline(always)]
     fn decode_kv(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
         let mut fields = Fields { rest: message };
         while let Some((number, value)) = fields.next()? {

@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use foldhash::quality::FixedState;
 
 use super::watch::STAMP_BYTES;
+use crate::client::{CallError, Event};
 
 const CHECKSUM_BYTES: usize = 4;
 
@@ -52,6 +53,42 @@ impl ValueCheck {
     }
 }
 
+/// Checks the events of one thread. Many watchers get the same event in a row, and comparing it with the
+/// last right one takes a fraction of the time of its checksum.
+#[derive(Debug)]
+pub(super) struct EventCheck {
+    check: ValueCheck,
+    last_key: Vec<u8>,
+    last_value: Vec<u8>,
+}
+
+impl EventCheck {
+    pub(super) fn new(check: ValueCheck) -> Self {
+        Self { check, last_key: Vec::new(), last_value: Vec::new() }
+    }
+
+    /// Counts the event's value and its previous value.
+    pub(super) fn count_wrong_values(&mut self, event: &Event<'_>) -> Result<u64, CallError> {
+        let is_wrong = event.is_put && !self.is_right(event.key, event.value);
+        let is_previous_wrong = event
+            .previous()?
+            .is_some_and(|old| old.key != event.key || !self.check.is_right(old.key, old.value));
+        Ok(u64::from(is_wrong) + u64::from(is_previous_wrong))
+    }
+
+    fn is_right(&mut self, key: &[u8], value: &[u8]) -> bool {
+        if value == self.last_value && key == self.last_key {
+            return true;
+        }
+        let is_right = self.check.is_right(key, value);
+        if is_right {
+            key.clone_into(&mut self.last_key);
+            value.clone_into(&mut self.last_value);
+        }
+        is_right
+    }
+}
+
 /// Six bits in each byte, so that a value stays printable.
 fn checksum(key: &[u8], content: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let hash = FixedState::default().hash_one((key, content)) as u32;
@@ -77,6 +114,26 @@ mod tests {
                 assert!(!check.is_right(b"key", &value[..at]), "{at} of {size} bytes");
             }
         }
+    }
+
+    #[test]
+    fn repeated_event_is_right_only_with_its_key_and_value() {
+        let check = ValueCheck::new(&(30..=30), true);
+        let mut value = vec![b'v'; 30];
+        check.write(b"key", &mut value);
+        let mut events = EventCheck::new(check);
+        let other = vec![b'v'; 30];
+        let pairs = [
+            (b"key", &value),
+            (b"key", &value),
+            (b"kez", &value),
+            (b"key", &other),
+            (b"key", &other),
+        ];
+        assert_eq!(
+            pairs.map(|(key, value)| events.is_right(key, value)),
+            [true, true, false, false, false]
+        );
     }
 
     #[test]

@@ -10,11 +10,11 @@ use std::sync::atomic::Ordering;
 use super::Journal;
 use super::events::{EventLog, Recorded};
 use super::phases::{AFTER, PHASES, Phases};
-use crate::client::{CallError, Event, WatchResponse};
+use crate::client::{CallError, WatchResponse};
 use crate::load::driver::Meter;
 use crate::load::keys::KeyTable;
 use crate::load::latency::Latencies;
-use crate::load::work::ValueCheck;
+use crate::load::work::checksum::EventCheck;
 
 /// Whether a watcher stops reading in phase [`STOPPED`](super::phases::STOPPED).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,6 +127,7 @@ pub(super) struct Tracker {
     revision_before: i64,
     watchers: RefCell<Vec<Watcher>>,
     results: RefCell<Results>,
+    value_check: Option<RefCell<EventCheck>>,
 }
 
 /// What a stream has received with one chunk of data.
@@ -151,7 +152,9 @@ impl Tracker {
     ) -> Rc<Self> {
         let steady = WatcherStats { meter: Some(meter), ..WatcherStats::default() };
         let results = RefCell::new(Results { steady, ..Results::default() });
-        Rc::new(Self { journal, table, revision_before, watchers: RefCell::default(), results })
+        let value_check = journal.value_check.clone().map(EventCheck::new).map(RefCell::new);
+        let watchers = RefCell::default();
+        Rc::new(Self { journal, table, revision_before, watchers, results, value_check })
     }
 
     /// Adds a watcher of the keys with these indexes. Returns its own index.
@@ -239,8 +242,9 @@ impl Tracker {
             if event.mod_revision <= self.revision_before {
                 continue;
             }
-            if let Some(check) = &self.journal.value_check {
-                watcher.log.violations.wrong_values += count_wrong_values(check, &event)?;
+            if let Some(check) = &self.value_check {
+                watcher.log.violations.wrong_values +=
+                    check.borrow_mut().count_wrong_values(&event)?;
             }
             let recorded = watcher.log.record(&event, &self.table, std::mem::take(&mut is_first));
             chunk.deletions += u64::from(recorded == Recorded::Delete);
@@ -277,15 +281,6 @@ impl Tracker {
         let logs = self.watchers.take().into_iter().map(|watcher| watcher.log).collect();
         Results { logs, ..self.results.take() }
     }
-}
-
-/// Counts the event's value and its previous value.
-fn count_wrong_values(check: &ValueCheck, event: &Event<'_>) -> Result<u64, CallError> {
-    let is_wrong = event.is_put && !check.is_right(event.key, event.value);
-    let is_previous_wrong = event
-        .previous()?
-        .is_some_and(|old| old.key != event.key || !check.is_right(old.key, old.value));
-    Ok(u64::from(is_wrong) + u64::from(is_previous_wrong))
 }
 
 #[cfg(test)]
