@@ -106,12 +106,19 @@ impl LoadArgs {
             });
             let guarded = match access {
                 Access::Write => within_quota(&self.guard_settings(&plan)?, &plan, work),
-                Access::Read => work(&plan).map(|result| Guarded { result, full_member: None }),
+                Access::Read => work(&plan).map(|result| Guarded { result, full_member: None, has_paused: false }),
             };
             drop(progress);
-            let Guarded { result, full_member } =
+            let Guarded { result, full_member, has_paused } =
                 guarded.map_err(|error| self.connection.explain(error))?;
             let mut result = SingleReport::from(result);
+            result.paused_for_quota = has_paused;
+            if has_paused {
+                errln!(
+                    "loadtest: calls waited to spare the quota, so the rate and the latencies are not \
+                     the server's; a larger --quota-backend-bytes avoids this"
+                );
+            }
             if let Some(member) = full_member {
                 errln!("loadtest: {}", LoadError::QuotaReached(printable(&member)));
                 result.stopped = Some(Stop::Quota);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::{Path, PathBuf, absolute};
 
 use super::{Report, html, junit, markdown, write_file};
 use crate::error::LoadError;
@@ -42,7 +42,9 @@ impl Output {
         command: impl FnOnce() -> Result<Report, LoadError>,
     ) -> Result<bool, LoadError> {
         self.paths().try_for_each(|path| check_path(path))?;
-        if BTreeSet::from_iter(self.paths()).len() < self.paths().count() {
+        if BTreeSet::from_iter(self.paths().map(|path| absolute(path).ok())).len()
+            < self.paths().count()
+        {
             return Err(LoadError::Usage("two reports would go to the same file".into()));
         }
         let report = command().inspect_err(|error| self.write_failure(error))?;

@@ -138,8 +138,7 @@ impl SideBySide {
             }
         }
         let first = sides[0][0];
-        let has_one_load =
-            sides.iter().flatten().all(|run| run.load_settings() == first.load_settings());
+        let has_one_load = sides.iter().flatten().all(|run| run.has_load_of(first));
         let shown = Vec::from_iter(sides.iter().map(|runs| shown_run(runs)));
         self.add_run_figures(work, sides, has_one_load);
         self.add_run_charts(work, &shown);
@@ -312,11 +311,33 @@ impl Cell {
     }
 }
 
+fn are_within(factor: f64, one: Option<f64>, other: Option<f64>) -> bool {
+    let [one, other] = [one, other].map(Option::unwrap_or_default);
+    one.max(other) <= factor * one.min(other)
+}
+
+fn connections(row: &WorkloadReport) -> Option<f64> {
+    row.settings.get("connections")?.parse().ok()
+}
+
+fn other_settings(row: &WorkloadReport) -> impl Iterator<Item = (&String, &String)> {
+    row.settings.iter().filter(|(key, _)| *key != "connections")
+}
+
 impl RunReport {
-    /// What decides the load, without the number of connections, which follows the endpoints.
-    fn load_settings(&self) -> (u64, Vec<(&String, &String)>) {
-        let settings = self.workloads.iter().flat_map(|row| &row.settings);
-        (self.scale, settings.filter(|(key, _)| *key != "connections").collect())
+    fn has_load_of(&self, other: &Self) -> bool {
+        let is_complete = self.stopped.or(other.stopped).is_none();
+        let mut rows = self.workloads.iter().zip(&other.workloads);
+        let is_alike = |(own, other): (&WorkloadReport, &WorkloadReport)| {
+            // The rates show the phases, if both runs have had all of them.
+            let has_rate = !is_complete || are_within(1.05, own.target_rate, other.target_rate);
+            // The default number of connections follows the number of endpoints.
+            let has_connections = are_within(2.0, connections(own), connections(other));
+            has_rate && has_connections && other_settings(own).eq(other_settings(other))
+        };
+        self.scale == other.scale
+            && self.workloads.len() == other.workloads.len()
+            && rows.all(is_alike)
     }
 
     fn thresholds(&self) -> Vec<Thresholds> {
@@ -405,12 +426,19 @@ mod tests {
     }
 
     #[test]
-    fn runs_of_different_rates_have_no_ratios_and_say_so() {
-        let mut other = run(1, 4.0, true);
-        other.workloads[0].settings.insert("rate".into(), "5".into());
-        let page = page([&[run(1, 2.0, true)], &[other]]);
-        assert_eq!(page.table().rows.last().unwrap()[3], "-");
-        assert!(page.verdicts.iter().all(|it| it.details[1].contains("different loads")));
+    fn runs_of_different_loads_have_no_ratios_and_say_so() {
+        let changes: [fn(&mut WorkloadReport); 3] = [
+            |row| row.settings.extend([("keys".into(), "5".into())]),
+            |row| row.settings.extend([("connections".into(), "60".into())]),
+            |row| row.target_rate = Some(5.0),
+        ];
+        for change in changes {
+            let mut other = run(1, 4.0, true);
+            change(&mut other.workloads[0]);
+            let page = page([&[run(1, 2.0, true)], &[other]]);
+            assert_eq!(page.table().rows.last().unwrap()[3], "-");
+            assert!(page.verdicts.iter().all(|it| it.details[1].contains("different loads")));
+        }
     }
 
     #[test]

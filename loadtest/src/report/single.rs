@@ -19,6 +19,9 @@ pub(crate) struct SingleReport {
     /// Set if the guard of the quota has ended the workload early.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stopped: Option<Stop>,
+    /// Whether calls had to wait for that guard, which the rate and the latencies include.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) paused_for_quota: bool,
     pub(crate) endpoints: Vec<String>,
     /// Calls a second that were due; only in the open loop.
     pub(crate) target_rate: Option<f64>,
@@ -100,6 +103,7 @@ impl From<Outcome> for SingleReport {
         Self {
             note: build_note(),
             stopped: None,
+            paused_for_quota: false,
             endpoints: plan.endpoints.iter().map(ToString::to_string).collect(),
             target_rate: plan.rate,
             clients: plan.clients,

@@ -135,3 +135,28 @@ func TestSingleCommandsSideBySideRaiseNoAlarm(t *testing.T) {
 		harness.Fatal(t, err)
 	}, "--quota-backend-bytes=16000000")
 }
+
+func TestCommandThatWaitsForTheQuotaReportsAnOutage(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t, "--quota-backend-bytes=64000000")
+	put := start(t, nil, "put --value-size 100k --duration 6s --json --endpoints", s.URL())
+	harness.Eventually(t, patience, "the first burst", func() error {
+		if s.Metric(t, "etcd_mvcc_put_total") < 40 {
+			return harness.ErrNotYet
+		}
+		return nil
+	})
+	s.Kill(t)
+	contains(t, put.exit(1), `"paused_for_quota":true`, "connection")
+}
+
+func TestCallsThatWaitForTheQuotaAreNotSentAtTheEnd(t *testing.T) {
+	t.Parallel()
+	s := harness.StartAlone(t, "--quota-backend-bytes=64000000")
+	type result struct{ Unsent int }
+	got := decode[result](start(t, nil, "put --value-size 1000000 --rate 100 --duration 500ms --json --endpoints", s.URL()), 0)
+	puts := int(s.Metric(t, "etcd_mvcc_put_total"))
+	if puts > 10 || puts+got.Unsent != 50 {
+		t.Errorf("of 50 calls, %d were put and %d are unsent", puts, got.Unsent)
+	}
+}

@@ -65,6 +65,8 @@ pub(crate) struct Run {
     pub(super) limit: Option<Limit>,
     pub(super) scale: Option<u64>,
     pub(super) stopped: Option<Stop>,
+    #[serde(default)]
+    pub(super) paused_for_quota: bool,
     /// A single command has none.
     pub(super) outages: Option<Vec<Outage>>,
     pub(super) seconds: f64,

@@ -52,6 +52,10 @@ impl Diff {
         if !has_one_scale {
             diff.notes.push("the runs had different scales, so their rows are not compared".into());
         }
+        let has_paused = runs().any(|run| run.paused_for_quota);
+        if has_paused {
+            diff.notes.push("calls waited to spare the quota, so the rows are not compared".into());
+        }
         // A run may fail or stop only because its scale was larger.
         let scales = means([before, after], |run| Some(run.scale? as f64));
         let scale_change = scales.map_or(0.0, |(before, after)| after - before);
@@ -77,7 +81,7 @@ impl Diff {
             let sides = [&before[..], &after];
             shares_workload = true;
             diff.compare_failures("violations", sides, 0.0, |it| it.violations.values().sum());
-            if !has_one_scale {
+            if !has_one_scale || has_paused {
                 continue;
             }
             diff.compare_failures("errors", sides, 0.0, |it| it.error_count);

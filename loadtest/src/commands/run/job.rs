@@ -89,7 +89,9 @@ impl Job {
         let place = index as f64 / profile.workloads.len() as f64;
         let mut offset = Duration::from_secs_f64(interval.min(OFFSET_SECONDS_MAX) * place);
         // The only call of a rare workload must not fall into the warm-up.
-        if interval > common.duration.as_secs_f64() {
+        let [begin, end] = [common.warmup, common.warmup + common.duration]
+            .map(|time| common.shape.area(time.as_secs_f64()));
+        if interval > end - begin {
             offset += common.warmup;
         }
         let own_connections = count(spec.connections, scale, connections as u64) as usize;

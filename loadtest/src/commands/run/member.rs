@@ -100,7 +100,7 @@ impl Member {
             quota_bytes: stated.into_iter().chain(quota_bytes).min(),
             scraped: Cell::new(Instant::now()),
         };
-        member.set_size(&status, 0);
+        member.set_size(status.db_size, 0);
         scrape.inspect(|scrape| member.set_rooms(scrape, [0; 4]));
         Ok(member)
     }
@@ -122,15 +122,15 @@ impl Member {
     }
 
     /// Waits until the member tells its size, which includes this many bytes of the run.
-    pub(super) async fn poll_size(&self, included_bytes: u64) {
+    pub(super) async fn poll_size(&self, included_bytes: u64) -> Option<i64> {
         let Self { session, outages, .. } = self;
         let metrics = &self.series.source.address;
         let (status, took) =
             outages.ask(session.is_connected(), async || status(session, metrics).await).await;
         took.inspect(|took| self.status_latencies.borrow_mut().record(*took));
-        if let Ok(status) = status {
-            self.set_size(&status, included_bytes);
-        }
+        let size_bytes = status.ok()?.db_size;
+        self.set_size(size_bytes, included_bytes);
+        Some(size_bytes)
     }
 
     /// Reads the metrics if they are old, or if the run has since used an eighth of a room.
@@ -186,8 +186,8 @@ impl Member {
         self.series.source.scrape().await.inspect(|scrape| self.set_rooms(scrape, included))
     }
 
-    fn set_size(&self, status: &StatusResponse, included: u64) {
-        let left = self.quota_bytes.map(|quota| quota_room(quota, status.db_size));
+    pub(super) fn set_size(&self, size_bytes: i64, included: u64) {
+        let left = self.quota_bytes.map(|quota| quota_room(quota, size_bytes));
         self.rooms.borrow_mut().extend(left.map(|left| (Resource::Quota, Room { included, left })));
     }
 

@@ -215,7 +215,15 @@ impl Monitor {
 
     /// As [`Monitor::guard`], for the quota alone.
     pub(super) async fn guard_sizes(&self) {
-        join_all(self.all().map(|member| self.guard_size(member))).await;
+        let sizes = join_all(self.all().map(|member| self.guard_size(member)));
+        // A poll does not end while its member is silent.
+        let silences = async {
+            loop {
+                sleep(POLL_INTERVAL).await;
+                self.update_budget();
+            }
+        };
+        tokio::join!(sizes, silences);
     }
 
     async fn guard_size(&self, member: &Member) {
@@ -223,7 +231,13 @@ impl Monitor {
         loop {
             sleep(POLL_INTERVAL).await;
             written.push_back(self.budget.bytes.answered());
-            member.poll_size(written.pop_front().unwrap_or_default()).await;
+            let included_bytes = written.pop_front().unwrap_or_default();
+            if let Some(size_bytes) = member.poll_size(included_bytes).await {
+                // A member that is down will have about this size when it has caught up.
+                for silent in self.all().filter(|it| !it.is_answering()) {
+                    silent.set_size(size_bytes, included_bytes);
+                }
+            }
             self.update_budget();
         }
     }
@@ -243,13 +257,14 @@ impl Monitor {
     }
 
     fn update_budget(&self) {
-        // A member that is down must not pause the calls to the others.
-        let limits =
-            self.all().filter(|it| it.is_answering()).filter_map(Member::burst_limit_bytes);
-        if self.limits_bursts
-            && let Some(total_bytes) = limits.min()
-        {
-            self.budget.pause_beyond(total_bytes);
+        if self.limits_bursts {
+            let limit = self
+                .all()
+                .filter(|it| it.is_answering())
+                .filter_map(Member::burst_limit_bytes)
+                .min();
+            // Without any size, one call at a time goes on, so that the report shows the outage.
+            self.budget.pause_beyond(limit.unwrap_or_else(|| self.budget.bytes.answered()));
         }
         if !self.budget.is_exhausted() {
             let accounts = [&self.budget.bytes, &self.budget.changes];

@@ -15,6 +15,8 @@ pub(crate) struct Guarded<T> {
     pub(crate) result: T,
     /// The member whose quota has ended the workload.
     pub(crate) full_member: Option<String>,
+    /// Whether calls had to wait for the guard.
+    pub(crate) has_paused: bool,
 }
 
 /// Runs `work` with a plan that ends before any member's quota is full.
@@ -33,14 +35,12 @@ pub(crate) fn within_quota<T: Send>(
                 () = until(|| thread.is_finished()) => {}
                 () = monitor.guard_sizes() => {}
             }
-            if monitor.budget.has_paused() {
-                warn("calls were paused to spare the quota, so the rate is not the server's limit");
-            }
+            let has_paused = monitor.budget.has_paused();
             let full_member = monitor.exhausted().map(|(_, member)| member);
             match (thread.join().map_err(|_| LoadError::Thread)?, full_member) {
                 // The guard has stopped the puts that prepare the workload.
                 (Err(_), Some(member)) => Err(LoadError::QuotaReached(member)),
-                (result, full_member) => Ok(Guarded { result: result?, full_member }),
+                (result, full_member) => Ok(Guarded { result: result?, full_member, has_paused }),
             }
         })
     })

@@ -213,7 +213,7 @@ impl LoadThread {
         if is_late && unanswered > 0 {
             recorder.count_errors("no response before the end of the run".into(), unanswered);
         }
-        recorder.unsent = shared.pacer.as_ref().map_or(0, |pacer| pacer.unsent());
+        recorder.unsent += shared.pacer.as_ref().map_or(0, |pacer| pacer.unsent());
         Ok((recorder, workload.output(&state)))
     }
 
@@ -246,10 +246,11 @@ impl Shared {
             None => None,
             Some(pacer) => Some(pacer.next().await?),
         };
-        while self.plan.budget.as_ref().is_some_and(|budget| budget.must_pause())
-            && !self.plan.is_stopped()
-            && Instant::now() < self.window.end
-        {
+        while self.plan.budget.as_ref().is_some_and(|budget| budget.must_pause()) {
+            if self.plan.is_stopped() || Instant::now() >= self.window.end {
+                self.recorder.borrow_mut().unsent += u64::from(scheduled.is_some());
+                return None;
+            }
             Box::pin(tokio::time::sleep(POLL)).await;
         }
         let due = scheduled.unwrap_or_else(Instant::now);

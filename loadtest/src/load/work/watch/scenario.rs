@@ -74,7 +74,7 @@ pub(crate) struct WatchOptions {
     #[arg(long, value_parser = duration, default_value = "10s")]
     pub(crate) grace: Duration,
     /// What every key starts with.
-    #[arg(long, default_value = "loadtest/w")]
+    #[arg(long, default_value = "lt-watch/")]
     pub(crate) key_prefix: String,
     /// Events contain the previous value.
     #[arg(skip)]
@@ -103,7 +103,7 @@ impl Default for WatchOptions {
             lag_max: None,
             patience: Duration::from_secs(300),
             grace: Duration::from_secs(10),
-            key_prefix: "loadtest/w".into(),
+            key_prefix: "lt-watch/".into(),
             prev_kv: false,
             value_check: None,
             starts_at_first_endpoint: false,
