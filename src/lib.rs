@@ -14,8 +14,11 @@
 // | modules | contents |
 // |---|---|
 // | `program` | the commands of `castd` |
-// | `tools`, `proxy` | `castutl`, and its commands in `castctl`; `castd gateway` and `castd grpc-proxy` |
+// | `tools`, `proxy` | `castutl`, and its commands in `castctl`; `castd check` and `castd health`; `castd gateway` and `castd grpc-proxy` |
 // | `node` | start and shutdown of a member |
+// | `bootstrap`, `vitals` | how a member without data founds or joins a cluster; the metrics of what runs out slowly |
+// | `migration` | from etcd's files to castd's, and back |
+// | `data_dir`, `resources`, `tls` | the lock and the files of the data directory; the plan for memory, cores and descriptors; the certificates |
 // | `server` | listeners and connections |
 // | `api` | the adapters for gRPC, JSON, the v2 API and plain HTTP |
 // | `services` | the handlers of etcd's services |
@@ -28,20 +31,26 @@
 mod allocator;
 mod api;
 mod auth;
+mod bootstrap;
 pub mod config;
 mod control_groups;
+mod data_dir;
 mod diagnostics;
 mod error;
 mod memory;
 mod methods;
 mod metrics;
+mod migration;
 pub mod node;
 mod program;
 mod proxy;
+mod resources;
 mod server;
 mod services;
 mod threads;
+mod tls;
 mod tools;
+mod vitals;
 
 pub use castd_client;
 pub use config::error::ConfigError;

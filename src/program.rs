@@ -7,7 +7,10 @@ use castd_common::logging::{self, FATAL};
 use castd_common::{cli, errln, outln};
 
 use crate::config::{self, Config, Exit, Outcome};
-use crate::node::{self, MigrationError, RunError, StopReason};
+use crate::migration::MigrationError;
+use crate::migration::both_data::describe_both;
+use crate::node::{self, RunError, StopReason};
+use crate::tools::{check, health};
 
 const DEFAULT_URL: &str = "http://127.0.0.1:2379";
 
@@ -36,13 +39,13 @@ pub fn run() -> ExitCode {
 fn health(target: &str) -> ExitCode {
     let (name, result) = match target {
         "--container" => {
-            let result = match node::probe_container() {
+            let result = match health::probe_container() {
                 Some(member_health) => member_health,
-                None => node::probe_without_member().map_err(|error| error.to_string()),
+                None => health::probe_without_member().map_err(|error| error.to_string()),
             };
             ("the container", result)
         }
-        url => (url, node::probe(url)),
+        url => (url, health::probe(url)),
     };
     match result {
         Ok(response) => cli::finish(outln!("{response}")),
@@ -61,7 +64,7 @@ fn check() -> ExitCode {
         Outcome::Run(config) => config,
         Outcome::Exit(exit) => return print_and_exit(&exit),
     };
-    let report = actix::System::new().block_on(node::check(&config));
+    let report = actix::System::new().block_on(check::check(&config));
     let printed = cli::finish(outln!("{report}"));
     if report.is_ok() { printed } else { ExitCode::FAILURE }
 }
@@ -109,9 +112,7 @@ fn serve(config: Config) -> ExitCode {
         Ok(StopReason::Removed) => ExitCode::SUCCESS,
         Err(error) => {
             let error = match error {
-                RunError::Migration(MigrationError::Both(_)) => {
-                    node::describe_both(&snap_dir, &wal_dir)
-                }
+                RunError::Migration(MigrationError::Both(_)) => describe_both(&snap_dir, &wal_dir),
                 error => error.to_string(),
             };
             tracing::error!(target: FATAL, %error, "castd failed");

@@ -18,11 +18,11 @@ use castd_actors::wal_writer::WalOptions;
 use castd_common::ETCD_VERSION;
 use prometheus::Registry;
 
-use super::descriptors;
-use super::exchange::{FileError, failed};
-use super::plan::Plan;
-use super::planned_memory::PlannedMemory;
 use crate::config::{self, Config};
+use crate::data_dir::files::{FileError, failed};
+use crate::resources::descriptors;
+use crate::resources::plan::Plan;
+use crate::resources::planned_memory::PlannedMemory;
 use crate::server::ServerOptions;
 use crate::services::MESSAGE_OVERHEAD_BYTES;
 

@@ -11,7 +11,7 @@ use castd_actors::{ActorSystem, MemberInfo};
 use castd_common::go::GoDuration;
 use futures_util::future::join_all;
 
-use super::remote::{self, Requests};
+use crate::bootstrap::remote::{self, Requests};
 use crate::config::Url;
 
 const FIRST_DELAY: Duration = Duration::from_secs(5);

@@ -11,11 +11,16 @@ use castd_actors::pinned::{DirLost, DirReplaced};
 use castd_actors::storage_monitor::StorageExit;
 use castd_actors::wal_writer::WalError;
 
-use super::{
-    DataDirError, FileError, JoinError, MigrationError, PeerError, TlsError, TooFewDescriptors,
-};
+use crate::bootstrap::join::{self, JoinError};
+use crate::bootstrap::peers::PeerError;
 use crate::config::ConfigError;
+use crate::data_dir::DataDirError;
+use crate::data_dir::files::FileError;
+use crate::migration::MigrationError;
+use crate::migration::restored_log::MoveError;
+use crate::resources::descriptors::TooFewDescriptors;
 use crate::server::ServeError;
+use crate::tls::TlsError;
 
 /// Why a member cannot run.
 #[derive(Debug, thiserror::Error)]
@@ -116,6 +121,25 @@ impl From<StorageExit> for RunError {
             StorageExit::Damaged(damage) => Self::Damaged(damage),
             StorageExit::Replaced(replaced) => Self::DirReplaced(replaced),
             StorageExit::Lost(lost) => Self::DirLost(lost),
+        }
+    }
+}
+
+impl From<join::Error> for RunError {
+    fn from(error: join::Error) -> Self {
+        match error {
+            join::Error::Refused(refusal) => Self::Join(refusal),
+            join::Error::File(error) => Self::File(error),
+            join::Error::Open(error) => Self::Open(error),
+        }
+    }
+}
+
+impl From<MoveError> for RunError {
+    fn from(error: MoveError) -> Self {
+        match error {
+            MoveError::File(error) => Self::File(error),
+            MoveError::Migration(error) => Self::Migration(error),
         }
     }
 }

@@ -9,8 +9,8 @@ use castd_actors::failure::Failure;
 use castd_actors::framework::FatalReport;
 use castd_common::logging::FATAL;
 
-use super::disk_space::DiskSpace;
 use crate::config::Config;
+use crate::data_dir::disk_space::DiskSpace;
 
 /// How long the exit waits for a blocked output, or for the host's exit handlers.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(500);

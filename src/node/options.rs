@@ -6,11 +6,11 @@ use std::sync::Arc;
 use castd_common::ETCD_VERSION;
 use rustix::io::Errno;
 
-use super::plan::Plan;
 use crate::api::http::HttpOptions;
 use crate::auth::{JwtKey, Passwords, Tokens};
 use crate::config::{Config, MetricsDetail, TokenKind, Url};
 use crate::memory::MemoryMonitor;
+use crate::resources::plan::Plan;
 use crate::server::{Endpoint, ServerOptions};
 use crate::services::ServiceOptions;
 
@@ -18,7 +18,7 @@ use crate::services::ServiceOptions;
 ///
 /// # Errors
 /// When the host of a listen URL cannot be resolved, or the key for JWT tokens cannot be loaded.
-pub(super) fn server_options(
+pub(crate) fn server_options(
     config: &Config,
     plan: &Plan,
     memory: &MemoryMonitor,

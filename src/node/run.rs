@@ -16,27 +16,31 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::actor_settings::{actor_system_config, directories, monitor_settings, peer_config};
-use super::bootstrap::{bootstrap_or_join, check_supported, warn_if_alone};
-use super::data_dir::{DataDir, find_data_nearby, warn_if_temporary};
-use super::disk_space::DiskSpace;
-use super::exchange::failed;
 use super::fatal::fatal_report;
-use super::migration::{has_etcd_data, log_program_to_start, migrate};
 use super::options::server_options;
-use super::owner::AsOwner;
-use super::peers::check_before_migration;
-use super::plan::{Plan, Resources};
-use super::planned_memory::PlannedMemory;
 use super::replayed_tokens::Absence;
 use super::shutdown::{Held, inform_watchers, transfer_leadership};
 use super::startup::Startup;
-use super::vitals::{Sampler, Vitals};
-use super::{RunError, clocks, full_memory, join, tls, v2_expiry};
+use super::{RunError, clocks, v2_expiry};
+use crate::bootstrap::join;
+use crate::bootstrap::peers::check_before_migration;
+use crate::bootstrap::{bootstrap_or_join, check_supported, warn_if_alone};
 use crate::config::{Config, Discovery};
+use crate::data_dir::disk_space::DiskSpace;
+use crate::data_dir::files::failed;
+use crate::data_dir::owner::AsOwner;
+use crate::data_dir::{DataDir, find_data_nearby, warn_if_temporary};
 use crate::diagnostics::Traces;
 use crate::memory::MemoryMonitor;
 use crate::metrics::register_features;
+use crate::migration::restored_log::move_restored_log;
+use crate::migration::{has_etcd_data, log_program_to_start, migrate};
+use crate::resources::full_memory;
+use crate::resources::plan::{Plan, Resources};
+use crate::resources::planned_memory::PlannedMemory;
 use crate::server::{Listeners, Port, Role, ServerHandle, serve};
+use crate::tls;
+use crate::vitals::{Sampler, Vitals};
 
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -276,7 +280,7 @@ async fn migrate_from_etcd(
         startup.follow_this_thread();
         // If root runs the member, new files still get the owner of the existing data.
         let _owner = AsOwner::of(&snap_dir)?;
-        super::restored_log::move_restored_log(&disk, &member_dir, &wal_dir)?;
+        move_restored_log(&disk, &member_dir, &wal_dir)?;
         Ok(migrate(&disk, &snap_dir, &wal_dir)?)
     });
     match migrating.await {
@@ -316,7 +320,7 @@ async fn bootstrap_without_data(
     let is_rejected = |role: Role| role == Role::Peer || config.join.is_some();
     let entering_cluster = async {
         match config.join {
-            Some(_) => join::register(config, disk, dialer).await,
+            Some(_) => Ok(join::register(config, disk, dialer).await?),
             None => bootstrap_or_join(config, dialer).await.map_err(RunError::Bootstrap),
         }
     };

@@ -9,8 +9,8 @@ use castd_actors::framework::Arbiters;
 use castd_actors::{ActorSystem, MemberId};
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::DataDir;
 use crate::config::Config;
+use crate::data_dir::DataDir;
 
 /// How long a stop waits for a checkpoint that was due. If the checkpoint does not finish in time,
 /// the next start has to replay more of the log.

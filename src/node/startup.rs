@@ -12,7 +12,7 @@ use std::{io, thread};
 use castd_actors::{ActorSystem, LogIndex, MemberId};
 use castd_common::os::extend_start_timeout;
 
-pub(super) const THREAD_NAME: &str = "starting";
+pub(crate) const THREAD_NAME: &str = "starting";
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 

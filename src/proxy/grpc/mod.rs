@@ -32,7 +32,7 @@ use castd_tls::Certificate;
 use super::{listen, termination};
 use crate::api::http::profile_routes;
 use crate::memory::{ClientBudget, ProxyPools};
-use crate::node::max_proxy_connections;
+use crate::resources::descriptors::max_proxy_connections;
 use crate::server::{Listeners, Role, ServerOptions, Tls, serve_with};
 use crate::services::MESSAGE_OVERHEAD_BYTES;
 use cache::ReadCache;

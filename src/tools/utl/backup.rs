@@ -20,7 +20,7 @@ use castd_common::cli::{Failure, Progress, non_empty};
 use castd_common::os::{raise_open_files_limit, sync_parent};
 
 use super::stopped_member::StoppedMember;
-use crate::node::{FileError, existing, failed};
+use crate::data_dir::files::{FileError, existing, failed};
 
 /// A checkpoint's temporary files, and `lost+found`, which only root can read.
 const NOT_COPIED: [&str; 3] = ["stage", "manifest.tmp", "lost+found"];

@@ -16,9 +16,10 @@ use castd_proto::etcdserverpb::internal_raft_request::Op;
 
 use super::args::Export;
 use super::stopped_member::StoppedMember;
-use crate::node::{
-    AsOwner, ExportError, InPlaceExport, exists, has_etcd_data, log_program_to_start,
-};
+use crate::data_dir::files::exists;
+use crate::data_dir::owner::AsOwner;
+use crate::migration::in_place_export::{ExportError, InPlaceExport};
+use crate::migration::{has_etcd_data, log_program_to_start};
 
 /// The quota that `export` recommends for etcd is the database size plus room for new writes. That
 /// room is a quarter of the database size, but at least this many bytes.

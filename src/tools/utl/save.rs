@@ -17,7 +17,7 @@ use castd_common::cli::{Failure, Progress};
 use castd_common::os::{create_private, raise_open_files_limit, sync_parent};
 
 use super::stopped_member::StoppedMember;
-use crate::node::failed;
+use crate::data_dir::files::failed;
 
 /// The exit code of a salvage that has saved a snapshot, in which keys or writes may be missing.
 const PARTIAL: u8 = 3;

@@ -25,8 +25,10 @@ use castd_proto::mvccpb::KeyValue;
 use prost::Message;
 use serde_json::{Value, json};
 
+use crate::bootstrap::restored_cluster;
 use crate::config::{self, Config, InitialCluster, Outcome};
-use crate::node::{RESTORING, exists, restored_cluster};
+use crate::data_dir::RESTORING;
+use crate::data_dir::files::exists;
 
 /// The size of a database file is a multiple of this number. So a snapshot file ends with a SHA-256
 /// (32 bytes) if `length % SECTOR_BYTES == 32`.

@@ -10,7 +10,10 @@ use castd_actors::wal_writer;
 use castd_common::cli::{Failure, Progress, non_empty};
 use castd_common::outln;
 
-use crate::node::{AsOwner, DataDir, DataDirError, exists, failed, has_etcd_data};
+use crate::data_dir::files::{exists, failed};
+use crate::data_dir::owner::AsOwner;
+use crate::data_dir::{DataDir, DataDirError};
+use crate::migration::has_etcd_data;
 
 /// The pause between two attempts to lock a data directory that is in use.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);

@@ -13,16 +13,16 @@ use crate::config::Config;
 use crate::memory::{MemoryMonitor, Monitoring, Usage};
 use crate::metrics::register_memory;
 
-pub(super) struct PlannedMemory {
-    pub(super) monitor: MemoryMonitor,
-    pub(super) budgets: Published<Budgets>,
-    pub(super) values: Arc<ValueCache>,
+pub(crate) struct PlannedMemory {
+    pub(crate) monitor: MemoryMonitor,
+    pub(crate) budgets: Published<Budgets>,
+    pub(crate) values: Arc<ValueCache>,
     _monitoring: Monitoring,
 }
 
 impl PlannedMemory {
     /// Applies `plan`, and starts the monitor.
-    pub(super) fn start(
+    pub(crate) fn start(
         config: &Config,
         plan: Plan,
         monitor: MemoryMonitor,

@@ -53,7 +53,7 @@ pub struct TooFewDescriptors {
 /// Number of descriptors reserved for concurrent requests to one etcd peer. Each request needs one
 /// descriptor. Requests beyond this number borrow descriptors that are meant for client
 /// connections. The number is smaller if the process's descriptor `limit` is low.
-pub(super) fn etcd_requests_max(limit: Option<u64>) -> usize {
+pub(crate) fn etcd_requests_max(limit: Option<u64>) -> usize {
     if limit.is_none_or(|limit| limit >= 65_000) { 128 } else { 16 }
 }
 

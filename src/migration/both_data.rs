@@ -8,8 +8,8 @@ use castd_actors::disk::RealDisk;
 use castd_actors::etcd::read_revision;
 use castd_actors::wal_writer::is_segment;
 
-use super::exchange::{FileError, failed, list};
-use super::migration::{is_etcd_file, kept_files};
+use super::{is_etcd_file, kept_files};
+use crate::data_dir::files::{FileError, failed, list};
 
 /// etcd keeps a log file that it cannot read under this suffix, and then overwrites the original.
 const BROKEN: &str = ".broken";

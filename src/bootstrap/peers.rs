@@ -8,9 +8,9 @@ use castd_actors::peer_transport::Dialer;
 use castd_actors::{ClusterId, MemberId, MemberInfo};
 use futures_util::future::join_all;
 
-use super::migration::has_etcd_data;
 use super::remote::{self, Requests};
 use crate::config::{Config, Url};
+use crate::migration::has_etcd_data;
 
 /// Timeout for asking a peer whether it runs castd or etcd. A peer that does not answer in time is
 /// assumed to be stopped. It is checked later, when the peer transport connects to it.
@@ -46,7 +46,7 @@ pub enum PeerError {
 
 /// Asks `member` whether it runs castd or etcd, trying its peer URLs in order. Returns the program,
 /// and the URL that answered.
-pub(super) async fn identify(
+pub(crate) async fn identify(
     cluster_id: ClusterId,
     member: &MemberInfo,
     options: Requests<'_>,
@@ -93,7 +93,7 @@ pub(super) async fn check_programs(
 
 /// If the data directory is still in etcd's format, reads the member list from it, and checks that
 /// no peer runs an unsupported etcd version.
-pub(super) async fn check_before_migration(
+pub(crate) async fn check_before_migration(
     config: &Config,
     dialer: &Dialer,
 ) -> Result<(), PeerError> {

@@ -18,8 +18,8 @@ use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use procfs::process::{Process, all_processes};
 
-use super::startup;
 use crate::config::{self, Config, Outcome, Scheme, System, Url};
+use crate::node::startup;
 use crate::proxy;
 
 const TIMEOUT: Duration = Duration::from_secs(2);

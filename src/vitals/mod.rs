@@ -2,6 +2,8 @@
 //! the storage quota. Also reports the largest number of watchers and of leases that a single
 //! client holds.
 
+mod history;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,13 +20,13 @@ use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::disk_space::DiskSpace;
-use super::history::{History, Size};
-use super::tls;
 use crate::config::Config;
 use crate::control_groups::throttled_time;
+use crate::data_dir::disk_space::DiskSpace;
 use crate::diagnostics::holdings;
 use crate::metrics::{Family, MetricDesc};
+use crate::tls;
+use history::{History, Size};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const CERTIFICATE_WARNING_INTERVAL: Duration = Duration::from_secs(3600);
@@ -85,7 +87,7 @@ struct MostHeld {
 
 /// The Prometheus collector for this module's metrics. It computes most values on each scrape, and
 /// takes the rest from the latest samples of the [`Sampler`].
-pub(super) struct Vitals {
+pub(crate) struct Vitals {
     actors: ActorSystem,
     disk: DiskSpace,
     heartbeat: Duration,
@@ -99,7 +101,7 @@ impl Vitals {
     /// Registers the metrics, and returns their [`Sampler`], which the caller runs once the member
     /// is ready. The task that warns about expiring certificates starts at once, because a member
     /// with an expired certificate may never become ready.
-    pub(super) fn register(
+    pub(crate) fn register(
         config: &Config,
         actors: &ActorSystem,
         registry: &Registry,
@@ -129,7 +131,7 @@ impl Vitals {
 
 /// Periodically samples the store's size, and the number of watchers and leases per client.
 /// Publishes the samples for [`Vitals`].
-pub(super) struct Sampler {
+pub(crate) struct Sampler {
     actors: ActorSystem,
     history: Publisher<History>,
     most_held: Publisher<MostHeld>,
@@ -138,7 +140,7 @@ pub(super) struct Sampler {
 impl Sampler {
     /// Takes samples until the member stops. Call this only once the member has caught up, so that
     /// replaying the log is not mistaken for growth of the store.
-    pub(super) async fn sample_periodically(&self) {
+    pub(crate) async fn sample_periodically(&self) {
         let mut ticks = interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

@@ -13,7 +13,7 @@ use castd_proto::etcdserverpb::HashKvRequest;
 use futures_util::future::try_join_all;
 use http::StatusCode;
 
-use super::remote::{self, Requests};
+use crate::bootstrap::remote::{self, Requests};
 use crate::config::Url;
 
 /// Timeout of a hash request. It is long, because the member reads its whole database to answer.

@@ -11,6 +11,10 @@
 //! 4. etcd's other files move into `snap.etcd`, and castd's files move into `wal` and `snap`.
 //! 5. `wal.etcd` and `snap.etcd` move next to `wal` and `snap` if the file system allows it.
 
+pub(crate) mod both_data;
+pub(crate) mod in_place_export;
+pub(crate) mod restored_log;
+
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,11 +29,11 @@ use castd_actors::wal_writer::WalOptions;
 use castd_common::os::sync_parent;
 use rustix::fs::{FlockOperation, flock};
 
-use super::exchange::{
+use crate::data_dir::files::{
     FileError, beside, create_file, existing, exists, failed, list, move_files, remove, rename,
     resolve,
 };
-use super::in_place_export::{ExportError, InPlaceExport};
+use in_place_export::{ExportError, InPlaceExport};
 
 /// Why etcd's data cannot be migrated to castd's format. A failed migration loses no data.
 #[derive(Debug, thiserror::Error)]
@@ -115,7 +119,7 @@ impl Directory {
 ///
 /// # Errors
 /// When etcd is still running, or its files are damaged, incomplete or of a newer version.
-pub(super) fn migrate(
+pub(crate) fn migrate(
     disk: &RealDisk,
     snap_dir: &Path,
     wal_dir: &Path,
@@ -153,7 +157,7 @@ pub(super) fn migrate(
 
 /// Completes or undoes an interrupted migration or export. If etcd's database exists, locks it and
 /// returns the open file. etcd cannot start until that file is dropped.
-pub(super) fn recover(snap_dir: &Path, wal_dir: &Path) -> Result<Option<File>, MigrationError> {
+pub(crate) fn recover(snap_dir: &Path, wal_dir: &Path) -> Result<Option<File>, MigrationError> {
     InPlaceExport::new(snap_dir, wal_dir)?.recover()?;
     finish_renaming_directories(snap_dir, wal_dir)?;
     let snap = Directory::new(snap_dir, "snap")?;
@@ -170,7 +174,7 @@ pub(super) fn recover(snap_dir: &Path, wal_dir: &Path) -> Result<Option<File>, M
 
 /// Checks that no earlier migration has left files at the paths where this migration will keep
 /// etcd's files.
-pub(super) fn check_no_kept_files(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
+pub(crate) fn check_no_kept_files(snap_dir: &Path, wal_dir: &Path) -> Result<(), MigrationError> {
     match kept_files(snap_dir, wal_dir)?.into_iter().next() {
         Some(earlier) => Err(MigrationError::Exists(earlier)),
         None => Ok(()),
@@ -178,7 +182,7 @@ pub(super) fn check_no_kept_files(snap_dir: &Path, wal_dir: &Path) -> Result<(),
 }
 
 /// The directories in which an earlier migration has kept etcd's files.
-pub(super) fn kept_files(snap_dir: &Path, wal_dir: &Path) -> Result<Vec<PathBuf>, FileError> {
+pub(crate) fn kept_files(snap_dir: &Path, wal_dir: &Path) -> Result<Vec<PathBuf>, FileError> {
     let dirs = [Directory::new(snap_dir, "snap")?, Directory::new(wal_dir, "wal")?];
     // etcd's files are kept either inside each directory, or next to it.
     let kept_paths = dirs.into_iter().flat_map(|dir| [dir.kept, beside(&dir.path, ".etcd")]);
@@ -243,7 +247,7 @@ fn has_checkpoint(snap_dir: &Path) -> Result<bool, FileError> {
 }
 
 /// Whether `name` is one of etcd's files in `snap`: the database, or a snapshot file.
-pub(super) fn is_etcd_file(name: &str) -> bool {
+pub(crate) fn is_etcd_file(name: &str) -> bool {
     name == "db" || name.contains(".snap")
 }
 

@@ -7,7 +7,7 @@ use castd_actors::ActorSystem;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) async fn log_changes(actors: &ActorSystem) -> ! {
+pub(crate) async fn log_changes(actors: &ActorSystem) -> ! {
     let mut logged = None;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;

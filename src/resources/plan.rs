@@ -75,12 +75,12 @@ const UNLIMITED_MEMORY_BYTES: u64 = 1 << 50;
 
 /// The resources and settings from which a plan is derived.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Resources {
+pub(crate) struct Resources {
     /// The memory limit; `None` if it is unknown.
-    pub(super) memory_bytes: Option<u64>,
+    pub(crate) memory_bytes: Option<u64>,
     pub(super) cores: usize,
     /// The limit on open files; `None` if there is no limit.
-    pub(super) open_files: Option<u64>,
+    pub(crate) open_files: Option<u64>,
     /// The size of the value cache, if it is set with `--memory-budget`.
     pub(super) cache_bytes: Option<u64>,
     pub(super) max_request_bytes: u64,
@@ -89,7 +89,7 @@ pub(super) struct Resources {
 
 impl Resources {
     /// Determines the resources of this process, as far as `config` lets the member use them.
-    pub(super) fn of_process(config: &Config, memory: &MemoryMonitor) -> Self {
+    pub(crate) fn of_process(config: &Config, memory: &MemoryMonitor) -> Self {
         let own_cores = || std::thread::available_parallelism().map_or(1, NonZero::get);
         Self {
             memory_bytes: memory.limit_bytes().into_iter().chain(config.memory_limit_bytes).min(),
@@ -104,25 +104,25 @@ impl Resources {
 
 /// A member's memory budgets and thread counts, derived from its [`Resources`].
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Plan {
-    pub(super) resources: Resources,
+pub(crate) struct Plan {
+    pub(crate) resources: Resources,
     /// Number of threads that serve connections. If it is 0, the consensus thread serves them.
-    pub(super) network_threads: usize,
-    pub(super) watch_threads: WatchThreads,
+    pub(crate) network_threads: usize,
+    pub(crate) watch_threads: WatchThreads,
     /// Whether the `PeerTransport` actor, which talks to other members, has its own thread.
-    pub(super) has_peer_thread: bool,
+    pub(crate) has_peer_thread: bool,
     /// Number of threads for TLS handshakes with clients.
-    pub(super) handshake_threads: usize,
-    pub(super) logins: LoginLimits,
+    pub(crate) handshake_threads: usize,
+    pub(crate) logins: LoginLimits,
     pub(super) cache_bytes: u64,
     /// The memory that is usually left for the kernel's page cache, since few budgets are full.
     pub(super) page_cache_bytes: u64,
-    pub(super) actors: Budgets,
+    pub(crate) actors: Budgets,
     /// Number of backups that may run at the same time.
-    pub(super) backups: usize,
+    pub(crate) backups: usize,
     pub(super) pools: PoolSizes,
     /// The HTTP/2 flow control window of each client stream.
-    pub(super) stream_window_bytes: u32,
+    pub(crate) stream_window_bytes: u32,
     /// Maximum number of block files that may be open at the same time. Block files hold the
     /// store's keys and values on disk.
     pub(super) block_files: usize,
@@ -133,7 +133,7 @@ pub(super) struct Plan {
 
 impl Plan {
     /// Divides `resources` into thread counts and memory budgets.
-    pub(super) fn new(resources: Resources) -> Self {
+    pub(crate) fn new(resources: Resources) -> Self {
         let (network_threads, watch_threads) =
             threads(&resources, resources.memory_bytes.unwrap_or(UNLIMITED_MEMORY_BYTES));
         Self::with_threads(resources, network_threads, watch_threads)
@@ -277,7 +277,7 @@ impl Plan {
 
     /// Whether all budgets together fit within the memory limit. They do not fit if the limit is
     /// below 64 MiB, or if `--memory-budget` or `--max-request-bytes` is too large.
-    pub(super) fn fits(&self) -> bool {
+    pub(crate) fn fits(&self) -> bool {
         let mut total: u64 = 0;
         for (_, bytes) in self.parts() {
             total = total.saturating_add(bytes);
@@ -289,7 +289,7 @@ impl Plan {
     ///
     /// # Errors
     /// When the limit of open files is so low that no descriptors are left for client connections.
-    pub(super) fn connections(
+    pub(crate) fn connections(
         &self,
         members: usize,
     ) -> Result<ConnectionLimits, TooFewDescriptors> {
@@ -307,7 +307,7 @@ impl Plan {
 }
 
 /// The warning that is shown when the budgets exceed the memory limit.
-pub(super) const OVERDRAWN: &str = "the budgets exceed the memory limit: raise it to 64 MiB or more, or lower \
+pub(crate) const OVERDRAWN: &str = "the budgets exceed the memory limit: raise it to 64 MiB or more, or lower \
     --memory-budget or --max-request-bytes";
 
 impl fmt::Display for Plan {

@@ -12,10 +12,10 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
 use super::{Failure, JoinError, LOOKUP_TIMEOUT, peer_urls};
+use crate::bootstrap;
+use crate::bootstrap::peers::{self, PeerError};
+use crate::bootstrap::remote::{self, RemoteCluster, Requests};
 use crate::config::{Config, Url};
-use crate::node::bootstrap;
-use crate::node::peers::{self, PeerError};
-use crate::node::remote::{self, RemoteCluster, Requests};
 
 /// A peer that does not answer in this time counts as stopped.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);

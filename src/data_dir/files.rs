@@ -13,15 +13,15 @@ use castd_common::os::sync_parent;
 #[error("cannot {action} {path}: {source}")]
 #[non_exhaustive]
 pub struct FileError {
-    pub(super) action: &'static str,
-    pub(super) path: PathBuf,
-    pub(super) source: io::Error,
+    pub(crate) action: &'static str,
+    pub(crate) path: PathBuf,
+    pub(crate) source: io::Error,
 }
 
 /// Resolves the symbolic links in the path `dir`. Returns `dir` unchanged if it does not exist. Use
 /// the result to place a new directory next to `dir`: a directory next to a link could be on
 /// another file system than the real directory.
-pub(super) fn resolve(dir: &Path) -> Result<PathBuf, FileError> {
+pub(crate) fn resolve(dir: &Path) -> Result<PathBuf, FileError> {
     match dir.canonicalize() {
         Err(error) if is_missing(&error) => Ok(dir.to_path_buf()),
         resolved => resolved.map_err(failed("resolve", dir)),
@@ -54,14 +54,14 @@ pub(super) fn is_missing(error: &io::Error) -> bool {
 }
 
 /// Creates an empty file durably.
-pub(super) fn create_file(path: &Path) -> Result<(), FileError> {
+pub(crate) fn create_file(path: &Path) -> Result<(), FileError> {
     let created = private_file().create(true).truncate(true).open(path);
     created.and_then(|_| sync_parent(path)).map_err(failed("create", path))
 }
 
 /// Appends `extension` to the name of `dir`, which gives a path next to `dir`. For example, `wal`
 /// becomes `wal.etcd`.
-pub(super) fn beside(dir: &Path, extension: &str) -> PathBuf {
+pub(crate) fn beside(dir: &Path, extension: &str) -> PathBuf {
     // `components` drops a trailing slash.
     let mut name = dir.components().as_path().as_os_str().to_owned();
     name.push(extension);
@@ -69,7 +69,7 @@ pub(super) fn beside(dir: &Path, extension: &str) -> PathBuf {
 }
 
 /// The sorted names in a directory that pass `is_wanted`. Empty if the directory does not exist.
-pub(super) fn list(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<String>, FileError> {
+pub(crate) fn list(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<String>, FileError> {
     let mut names = match RealDisk::default().list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         names => names.map_err(failed("read", dir))?,
@@ -86,7 +86,7 @@ pub(super) fn list(dir: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<S
 /// oldest first, and into the outer directory newest first. After an interruption, the outer
 /// directory therefore holds the newest WAL files. So etcd never finds a WAL there that lacks its
 /// end.
-pub(super) fn move_files(
+pub(crate) fn move_files(
     from: &Path,
     to: &Path,
     is_wanted: fn(&str) -> bool,
@@ -109,7 +109,7 @@ pub(super) fn move_files(
 /// If a directory cannot be renamed, it is moved file by file. That happens on overlayfs, for a
 /// directory in a lower layer. If such a move is interrupted, calling this function again completes
 /// it.
-pub(super) fn move_entry(from: &Path, to: &Path) -> Result<(), FileError> {
+pub(crate) fn move_entry(from: &Path, to: &Path) -> Result<(), FileError> {
     let is_dir = from.symlink_metadata().map_err(failed("look for", from))?.is_dir();
     if !exists(to)? {
         let renamed = rename(from, to);
@@ -134,7 +134,7 @@ pub(super) fn move_entry(from: &Path, to: &Path) -> Result<(), FileError> {
 
 /// Durably removes `path` if it exists. `remove_entry` is the function that removes it, such as
 /// `fs::remove_dir`.
-pub(super) fn remove(
+pub(crate) fn remove(
     path: &Path,
     remove_entry: fn(&Path) -> io::Result<()>,
 ) -> Result<(), FileError> {
@@ -146,7 +146,7 @@ pub(super) fn remove(
 }
 
 /// Renames `from` to `to`, and syncs the parent directory of `to` to make the rename durable.
-pub(super) fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
+pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
     fs::rename(from, to).map_err(failed("rename", from))?;
     sync_parent(to).map_err(failed("sync", to))
 }

@@ -18,7 +18,7 @@ use crate::config::Url;
 
 /// The timeouts and the dialer for requests to other members.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Requests<'a> {
+pub(crate) struct Requests<'a> {
     /// Timeout for the lookup of a host name.
     pub lookup: Duration,
     /// Timeout for connecting.
@@ -38,7 +38,7 @@ impl<'a> Requests<'a> {
 
 /// A running cluster, as reported by one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct RemoteCluster {
+pub(crate) struct RemoteCluster {
     /// The cluster's id.
     pub id: ClusterId,
     /// The members, sorted by id.
@@ -65,7 +65,7 @@ struct RemoteMember {
 
 /// The response to `/version`.
 #[derive(Debug, Deserialize)]
-pub(super) struct RemoteVersions {
+pub(crate) struct RemoteVersions {
     /// The member's version.
     #[serde(rename = "etcdserver", default)]
     pub server: String,
@@ -100,7 +100,7 @@ pub(super) async fn cluster(urls: &[Url], options: Requests<'_>) -> Result<Remot
 ///
 /// # Errors
 /// When the request fails or the response is invalid.
-pub(super) async fn cluster_at(url: &Url, options: Requests<'_>) -> io::Result<RemoteCluster> {
+pub(crate) async fn cluster_at(url: &Url, options: Requests<'_>) -> io::Result<RemoteCluster> {
     let (headers, body) = get(url, "/members", options).await?;
     let members: Vec<RemoteMember> = serde_json::from_slice(&body)?;
     let id = headers.get(&CLUSTER_ID_HEADER).and_then(|id| id.to_str().ok()).unwrap_or_default();
@@ -123,7 +123,7 @@ pub(super) async fn cluster_at(url: &Url, options: Requests<'_>) -> io::Result<R
 
 /// Requests `/version` from each of a member's peer URLs in turn, and returns the first valid
 /// response.
-pub(super) async fn versions(urls: &[String], options: Requests<'_>) -> Option<RemoteVersions> {
+pub(crate) async fn versions(urls: &[String], options: Requests<'_>) -> Option<RemoteVersions> {
     for url in urls.iter().filter_map(|url| Url::parse(url).ok()) {
         let response = get(&url, "/version", options).await;
         match response.and_then(|(_, body)| Ok(serde_json::from_slice(&body)?)) {
@@ -139,7 +139,7 @@ pub(super) async fn versions(urls: &[String], options: Requests<'_>) -> Option<R
 }
 
 /// Reads the clock of the member at `url`.
-pub(super) async fn time(url: &Url, options: Requests<'_>) -> io::Result<SystemTime> {
+pub(crate) async fn time(url: &Url, options: Requests<'_>) -> io::Result<SystemTime> {
     let (_, body) = get(url, "/raft/probing", options).await?;
     let probe: serde_json::Value = serde_json::from_slice(&body)?;
     let nanos = probe["Now"].as_str().and_then(parse_time).ok_or(io::ErrorKind::InvalidData)?;
@@ -158,7 +158,7 @@ async fn get(url: &Url, path: &str, options: Requests<'_>) -> io::Result<(Header
 }
 
 /// Opens a new connection to `url`, and sends one request on it.
-pub(super) async fn send(
+pub(crate) async fn send(
     url: &Url,
     request: Request<Body>,
     options: Requests<'_>,

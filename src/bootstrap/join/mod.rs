@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use castd_actors::data_dir::OpenError;
 use castd_actors::disk::RealDisk;
 use castd_actors::pinned::DirReplaced;
 use castd_actors::{ActorSystem, ClusterId, MemberId, MemberInfo};
@@ -25,10 +26,11 @@ use castd_proto::etcdserverpb::MemberPromoteRequest;
 use tokio::time::sleep;
 
 use crate::config::{Config, Url};
+use crate::data_dir::files::FileError;
 use endpoint::{CallError, Endpoint};
 use files::Intent;
-pub(super) use files::has_data;
-pub(super) use register::register;
+pub(crate) use files::has_data;
+pub(crate) use register::register;
 
 /// The pause between attempts to join. A new member id is derived from the time in seconds, so a
 /// pause of over a second gives each attempt a different id.
@@ -87,6 +89,17 @@ pub enum JoinError {
     DirReplaced(DirReplaced),
 }
 
+/// Why a member cannot join, or cannot use the files of its join.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    Refused(#[from] JoinError),
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error(transparent)]
+    Open(#[from] OpenError),
+}
+
 /// Why an attempt to join has failed. Every variant except `Final` is retried.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
@@ -118,7 +131,7 @@ impl Failure {
 
 /// Checks the flags of `castd join`. This runs at every start, even if the member has data.
 /// Otherwise a wrong flag would show only once the disk is lost and the member has to join again.
-pub(super) fn check_flags(config: &Config) -> Result<(), JoinError> {
+pub(crate) fn check_flags(config: &Config) -> Result<(), JoinError> {
     match config.join {
         None => Ok(()),
         Some(_) if config.force_new_cluster => Err(JoinError::Founding("--force-new-cluster")),
@@ -140,7 +153,7 @@ fn peer_urls(member: &MemberInfo) -> BTreeSet<Url> {
 
 /// Asks the cluster to promote this learner, if it joined to become a voter. Retries after each
 /// failure.
-pub(super) async fn finish(config: &Config, disk: &RealDisk, actors: &ActorSystem) {
+pub(crate) async fn finish(config: &Config, disk: &RealDisk, actors: &ActorSystem) {
     while config.join.is_some()
         && let Err(reason) = try_finish(config, disk, actors).await
     {

@@ -1,4 +1,8 @@
-//! Creates, checks and locks the data directory.
+//! Creates, checks and locks the data directory. Its modules change the files in it, and measure its disk.
+
+pub(crate) mod disk_space;
+pub(crate) mod files;
+pub(crate) mod owner;
 
 use std::fs::File;
 use std::io;
@@ -9,8 +13,8 @@ use std::time::Duration;
 use castd_actors::disk::{Disk, RealDisk, private_dir, private_file};
 use rustix::fs::{FlockOperation, flock};
 
-use super::exchange::{self, FileError, exists};
-use super::owner::AsOwner;
+use files::{FileError, exists};
+use owner::AsOwner;
 
 /// Time between attempts to lock a data directory that is in use.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -117,8 +121,8 @@ impl DataDir {
 
     /// Keeps `dir` open, to detect that it is replaced or lost. Watching the data directory is not
     /// enough, because `dir` may be on another file system.
-    pub(super) fn watch(&self, dir: &Path) -> Result<(), FileError> {
-        self.disk.watch(dir).map_err(exchange::failed("open", dir))
+    pub(crate) fn watch(&self, dir: &Path) -> Result<(), FileError> {
+        self.disk.watch(dir).map_err(files::failed("open", dir))
     }
 
     /// The disk through which the files of this directory are used.
@@ -127,12 +131,12 @@ impl DataDir {
     }
 
     /// The lock file.
-    pub(super) fn lock_file(&self) -> &File {
+    pub(crate) fn lock_file(&self) -> &File {
         &self.lock.0
     }
 
     /// Blocks until no thread has the [disk](Self::disk) any more, and then unlocks the directory.
-    pub(super) fn unlock_when_unused(self) {
+    pub(crate) fn unlock_when_unused(self) {
         self.disk.wait_until_unused();
         drop(self.lock);
     }
@@ -147,7 +151,7 @@ impl Drop for LockFile {
 
 /// Finds other data directories among the parent and the direct children of `data_dir`. They
 /// suggest that `--data-dir` is off by one level. Unreadable directories are skipped.
-pub(super) fn find_data_nearby(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
+pub(crate) fn find_data_nearby(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
     let absolute = std::path::absolute(data_dir).ok();
     let parent = absolute.as_deref().and_then(Path::parent).map(Path::to_path_buf);
     let entries = data_dir.read_dir().into_iter().flatten();
@@ -160,7 +164,7 @@ pub(super) fn find_data_nearby(data_dir: &Path) -> impl Iterator<Item = PathBuf>
 
 /// Warns if `dir` is in a place for temporary files. Locks keep only some cleaners away, and only
 /// while the member runs.
-pub(super) fn warn_if_temporary(dir: &Path) {
+pub(crate) fn warn_if_temporary(dir: &Path) {
     let Ok(real) = dir.canonicalize() else { return };
     if real.starts_with("/tmp") || real.starts_with("/var/tmp") {
         tracing::warn!(

@@ -1,6 +1,10 @@
 //! `castd check` tests whether castd can replace the etcd member that runs with the same flags. The
 //! command changes nothing.
 
+mod advice;
+mod hashes;
+mod memory;
+
 use std::fmt;
 use std::io;
 use std::io::ErrorKind;
@@ -27,18 +31,18 @@ use castd_tls::Connector;
 use futures_util::future::join_all;
 use rustix::fs::{Access, access};
 
-use super::both_data::describe_both;
-use super::check_advice::{CALLS_THAT_NEED_A_LOGIN, commands_to_split, operations_to_avoid};
-use super::check_hashes::{Compared, HashCheck};
-use super::check_memory::check_memory;
-use super::migration::{MigrationError, check_no_kept_files, has_etcd_data};
-use super::options::server_options;
-use super::peers::{self, PeerError};
-use super::plan::{OVERDRAWN, Plan, Resources};
-use super::remote::{self, RemoteCluster, Requests};
-use super::tls;
+use crate::bootstrap::peers::{self, PeerError};
+use crate::bootstrap::remote::{self, RemoteCluster, Requests};
 use crate::config::{ClusterState, Config, Url};
 use crate::memory::MemoryMonitor;
+use crate::migration::both_data::describe_both;
+use crate::migration::{MigrationError, check_no_kept_files, has_etcd_data};
+use crate::node::options::server_options;
+use crate::resources::plan::{OVERDRAWN, Plan, Resources};
+use crate::tls;
+use advice::{CALLS_THAT_NEED_A_LOGIN, commands_to_split, operations_to_avoid};
+use hashes::{Compared, HashCheck};
+use memory::check_memory;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of attempts to read etcd's database. A read can fail while etcd is writing to the file.

@@ -1,6 +1,15 @@
 //! Starts a member that has no data yet, by bootstrapping a new cluster or joining a running
-//! cluster. This module uses only the configuration and the responses of other members, and never
-//! accesses the disk.
+//! cluster. This file uses only the configuration and the responses of other members, and never
+//! accesses the disk. [`join`] is `castd join`, [`peers`] and [`remote`] ask the other members, and the
+//! other modules find them.
+
+mod discovery;
+mod discovery_v2;
+pub(crate) mod join;
+pub(crate) mod peers;
+pub(crate) mod remote;
+mod resolve;
+mod srv;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,10 +21,9 @@ use castd_actors::peer_transport::{Dialer, Refusal};
 use castd_actors::{Identity, MemberId};
 use castd_common::ETCD_VERSION;
 
-use super::remote::{self, RemoteCluster, Requests};
-use super::resolve::Addresses;
-use super::{discovery, discovery_v2, peers, srv};
 use crate::config::{self, Config, Discovery, InitialCluster, Url, check_same_urls};
+use remote::{RemoteCluster, Requests};
+use resolve::Addresses;
 
 /// Timeout of requests to other members. A member that is still loading its data accepts
 /// connections, but responds late. A member that is itself bootstrapping rejects requests at once,
@@ -30,7 +38,7 @@ const FOUNDER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// When the cluster settings are invalid or conflict with the running cluster, when discovery
 /// fails, or when the cluster to join cannot be reached. The messages match etcd's.
-pub(super) async fn bootstrap_or_join(
+pub(crate) async fn bootstrap_or_join(
     config: &Config,
     dialer: &Dialer,
 ) -> Result<(Identity, InitialState), String> {
@@ -270,7 +278,7 @@ fn format_cluster(cluster: &RemoteCluster) -> String {
 ///
 /// # Errors
 /// When the cluster version is newer than this member's version. The message matches etcd's.
-pub(super) fn check_supported(cluster: &ClusterState) -> Result<(), String> {
+pub(crate) fn check_supported(cluster: &ClusterState) -> Result<(), String> {
     let own = Version::parse(ETCD_VERSION);
     let current = cluster.version.as_deref().and_then(Version::parse);
     match current {
@@ -284,7 +292,7 @@ pub(super) fn check_supported(cluster: &ClusterState) -> Result<(), String> {
 
 /// Checks that this member supports each cluster version that the other members report. Fails if no
 /// member reports a version.
-pub(super) async fn check_versions(
+pub(crate) async fn check_versions(
     others: impl Iterator<Item = &MemberInfo>,
     options: Requests<'_>,
 ) -> Result<(), String> {
@@ -311,7 +319,7 @@ pub(super) async fn check_versions(
 
 /// Warns if the only member of `cluster` is configured as one of several. Machines that have each
 /// run alone once stay separate stores, and all of them look healthy.
-pub(super) fn warn_if_alone(config: &Config, cluster: &ClusterState) {
+pub(crate) fn warn_if_alone(config: &Config, cluster: &ClusterState) {
     if cluster.members.len() == 1 && config.initial_cluster.members().len() > 1 {
         tracing::warn!(
             { "initial-cluster" = %config.initial_cluster,

@@ -12,7 +12,7 @@ use std::{fs, io};
 use rustix::process::{getegid, geteuid};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
-use super::exchange::{FileError, failed, is_missing};
+use super::files::{FileError, failed, is_missing};
 
 const ROOT_UID: u32 = 0;
 

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 use castd_common::os::sync_parent;
 
-use super::exchange::{
+use crate::data_dir::files::{
     FileError, beside, create_file, existing, exists, failed, move_entry, move_files, remove,
     rename, resolve,
 };

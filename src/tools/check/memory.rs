@@ -5,7 +5,7 @@ use std::fmt;
 use castd_actors::mvcc::KeyMemory;
 use castd_common::cli::human_bytes;
 
-use super::plan::Plan;
+use crate::resources::plan::Plan;
 
 /// Compares the memory that the keys and their history need with castd's memory budget for them.
 #[derive(Debug)]

@@ -14,19 +14,19 @@ const START_BYTES: u64 = 128 << 20;
 
 /// Measures the free disk space for a member's store and WAL directories.
 #[derive(Clone, Debug)]
-pub(super) struct DiskSpace {
+pub(crate) struct DiskSpace {
     snap_dir: PathBuf,
     wal_dir: PathBuf,
 }
 
 impl DiskSpace {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         Self { snap_dir: config.snap_dir(), wal_dir: config.wal_dir() }
     }
 
     /// Measures the file systems of the store and of the WAL, which may be the same. The two
     /// results are labelled `store` and `log`.
-    pub(super) fn spaces(&self) -> impl Iterator<Item = (&'static str, Space)> {
+    pub(crate) fn spaces(&self) -> impl Iterator<Item = (&'static str, Space)> {
         let dirs = [("store", &self.snap_dir), ("log", &self.wal_dir)];
         dirs.into_iter().filter_map(|(name, dir)| Some((name, space(dir)?)))
     }
@@ -34,7 +34,7 @@ impl DiskSpace {
     /// Warns if the disk would be full before the store reaches its quota. The store's files can
     /// take twice the quota, because the unused space in a file of values is reclaimed only once it
     /// makes up half of that file.
-    pub(super) fn check_quota(&self, quota_bytes: Option<u64>) {
+    pub(crate) fn check_quota(&self, quota_bytes: Option<u64>) {
         let (Some(quota), Some(free)) = (quota_bytes, free_bytes(&self.snap_dir)) else { return };
         let needed = quota.saturating_mul(2).saturating_add(WORK_BYTES);
         let available = free.saturating_add(files_bytes(&self.snap_dir));
@@ -47,7 +47,7 @@ impl DiskSpace {
     }
 
     /// Advice for the operator of a full disk.
-    pub(super) fn advice(&self) -> String {
+    pub(crate) fn advice(&self) -> String {
         if let Some((name, _)) = self.spaces().find(|(_, space)| space.free_inodes == 0) {
             return format!(
                 "the disk of the {name} has no free inodes, and no data is lost: remove other files from it"

@@ -54,7 +54,7 @@ pub enum TlsError {
 ///
 /// # Errors
 /// When a file is missing or invalid.
-pub(super) fn configure(
+pub(crate) fn configure(
     config: &Config,
     client_threads: usize,
     options: &mut ServerOptions,
@@ -100,7 +100,7 @@ pub(super) fn configure(
 /// Validates the TLS settings without generating certificates, and returns the dialer for
 /// connections to peers. Checks that the settings can be loaded, and that peers with the same CA
 /// will accept this member's certificate.
-pub(super) async fn check(config: &Config) -> Result<Dialer, TlsError> {
+pub(crate) async fn check(config: &Config) -> Result<Dialer, TlsError> {
     let TlsOptions { server, trusted_ca, .. } = config.tls.peer.clone();
     let url = config.advertise_peer_urls.iter().find(|url| url.scheme().is_tls());
     if let Some(url) = url
@@ -133,7 +133,7 @@ fn generated_dir(config: &Config, kind: &str) -> PathBuf {
 
 /// Returns the TLS settings for clients and for peers, in that order. They include the paths of the
 /// self-signed certificates, if [`configure`] generates any.
-pub(super) fn in_use(config: &Config) -> [TlsOptions; 2] {
+pub(crate) fn in_use(config: &Config) -> [TlsOptions; 2] {
     let with_generated = |options: &TlsOptions, is_generated: bool, kind: &str| {
         let mut options = options.clone();
         if is_generated {
@@ -150,7 +150,7 @@ pub(super) fn in_use(config: &Config) -> [TlsOptions; 2] {
 
 /// The expiry time of each certificate file in `options`, in seconds since 1970. If a file occurs
 /// more than once, its earliest expiry time is returned.
-pub(super) fn expiries(options: &[TlsOptions]) -> BTreeMap<PathBuf, i64> {
+pub(crate) fn expiries(options: &[TlsOptions]) -> BTreeMap<PathBuf, i64> {
     let mut expiry_by_file = BTreeMap::new();
     for (file, expiry) in options.iter().flat_map(|options| options.expiries(unix_now())) {
         let earliest = expiry_by_file.entry(file).or_insert(expiry);

@@ -14,21 +14,29 @@ use castd_actors::disk::{RealDisk, private_dir};
 use castd_actors::etcd::read_term;
 use castd_common::os::sync_parent;
 
-use super::RunError;
-use super::exchange::{FileError, exists, failed, list, move_entry, remove};
-use super::migration::{has_etcd_data, migrate, recover};
+use super::{MigrationError, has_etcd_data, migrate, recover};
+use crate::data_dir::files::{FileError, exists, failed, list, move_entry, remove};
 
 /// The term of a freshly restored WAL. The first election raises the term, so a WAL with this term
 /// is unused.
 const RESTORED_TERM: Term = Term::new(1);
 
+/// Why a restored WAL cannot be moved.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MoveError {
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error(transparent)]
+    Migration(#[from] MigrationError),
+}
+
 /// Moves a freshly restored WAL from `member_dir/wal` to `wal_dir`, unless `wal_dir` already has a
 /// WAL. Also completes a move that was interrupted.
-pub(super) fn move_restored_log(
+pub(crate) fn move_restored_log(
     disk: &RealDisk,
     member_dir: &Path,
     wal_dir: &Path,
-) -> Result<(), RunError> {
+) -> Result<(), MoveError> {
     let snap_dir = member_dir.join("snap");
     let restored = member_dir.join("wal");
     // While the restored WAL is being copied, its directory is named `wal.moving`. If that

@@ -10,12 +10,11 @@ use castd_actors::disk::{Disk, RealDisk, private_file};
 use castd_actors::pinned::DirFault;
 use castd_common::os::sync_parent;
 
-use super::{Failure, JoinError};
+use super::{Error, Failure, JoinError};
 use crate::config::Config;
-use crate::node::RunError;
-use crate::node::data_dir::find_data_nearby;
-use crate::node::exchange::{FileError, exists, failed};
-use crate::node::owner::AsOwner;
+use crate::data_dir::files::{FileError, exists, failed};
+use crate::data_dir::find_data_nearby;
+use crate::data_dir::owner::AsOwner;
 
 /// Whether the joining member is to become a voter, or to stay a learner that serves clients (a
 /// replica).
@@ -92,7 +91,7 @@ impl Intent {
 /// # Errors
 /// When there is no such checkpoint, but other files in or near the data directory may be a
 /// member's data. Joining would ignore that data.
-pub(in crate::node) fn has_data(config: &Config, dir: &RealDataDir) -> Result<bool, RunError> {
+pub(crate) fn has_data(config: &Config, dir: &RealDataDir) -> Result<bool, Error> {
     let mut must_be_empty = Vec::from(wal_dirs(config));
     let snap_dir = config.snap_dir();
     let has_unfinished_join = exists(&Intent::path(config))?;

@@ -14,10 +14,10 @@ use castd_proto::etcdserverpb::{Member, MemberAddRequest, MemberRemoveRequest};
 
 use super::files::{Intent, check_still_empty};
 use super::peer_checks::{AdditionRules, PeerChecks};
-use super::{DEFAULT_PEER_URL, Endpoint, Failure, JoinError, RETRY_PAUSE, peer_urls};
+use super::{DEFAULT_PEER_URL, Endpoint, Error, Failure, JoinError, RETRY_PAUSE, peer_urls};
+use crate::bootstrap::resolve::Addresses;
+use crate::bootstrap::srv;
 use crate::config::{Config, Discovery, InitialCluster, Url};
-use crate::node::resolve::Addresses;
-use crate::node::{RunError, srv};
 
 /// How long the other voters must keep answering before this member's old entry is removed from the
 /// member list. This ensures that the member can be added right afterwards: the cluster accepts an
@@ -28,11 +28,11 @@ const STEADY_DURATION: Duration = Duration::from_secs(6);
 /// Adds this member to the cluster as a learner with a new id, and retries after temporary
 /// failures. Each attempt reads the member list again, so a retry is safe even if the outcome of
 /// the previous attempt is unknown.
-pub(in crate::node) async fn register(
+pub(crate) async fn register(
     config: &Config,
     disk: &RealDisk,
     dialer: &Dialer,
-) -> Result<(Identity, InitialState), RunError> {
+) -> Result<(Identity, InitialState), Error> {
     check_own_urls(config).await?;
     loop {
         match attempt(config, disk, PeerChecks::new(config, dialer)).await {
