@@ -60,8 +60,9 @@ func startPut(ctx context.Context, stub pb.KVClient, value []byte) <-chan error 
 	})
 }
 
-// startForwardedPut returns when the follower has sent the put to the leader. A put that is
-// not yet sent when the leader or the connection fails is sent afterwards, and succeeds.
+// startForwardedPut returns when the follower has sent the put to the leader, or has answered it.
+// A put that is not yet sent when the leader or the connection fails is sent afterwards, and
+// succeeds.
 func startForwardedPut(ctx context.Context, t testing.TB, stub pb.KVClient, follower *harness.Server, leaderID uint64) <-chan error {
 	t.Helper()
 	// Far larger than the responses to heartbeats, which the metric counts too.
@@ -69,7 +70,12 @@ func startForwardedPut(ctx context.Context, t testing.TB, stub pb.KVClient, foll
 	sent := fmt.Sprintf(`etcd_network_peer_sent_bytes_total{To="%x"}`, leaderID)
 	before := follower.Metric(t, sent)
 	done := startPut(ctx, stub, value)
-	waitForMetric(t, follower, sent, before+float64(len(value)))
+	harness.Eventually(t, 10*time.Second, follower.Name+" forwards the put", func() error {
+		if got := follower.Metric(t, sent) - before; got < float64(len(value)) && len(done) == 0 {
+			return fmt.Errorf("it has sent only %v bytes to the leader", got)
+		}
+		return nil
+	})
 	return done
 }
 
@@ -151,8 +157,8 @@ func TestTimeoutAfterLeaderFailure(t *testing.T) {
 	t.Error("no election was fast enough to blame the old leader")
 }
 
-// runWithFailedLeader returns whether the next leader was elected within two election
-// timeouts after the requests, which the error texts depend on.
+// runWithFailedLeader returns whether the next leader was elected after the requests, and within
+// two election timeouts, which the error texts depend on.
 func runWithFailedLeader(t *testing.T) bool {
 	t.Helper()
 	const election = 2 * time.Second
@@ -169,6 +175,10 @@ func runWithFailedLeader(t *testing.T) bool {
 	for i, s := range followers {
 		reads[i] = startReceivedGet(ctx, t, stubs[i], s)
 		writes[i] = startForwardedPut(ctx, t, stubs[i], s, leaderID)
+		if len(writes[i]) > 0 {
+			t.Logf("the put through %s came after the election: %v", s.Name, <-writes[i])
+			return false
+		}
 	}
 	leader.Kill(t)
 	next := c.Leader(t)
