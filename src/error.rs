@@ -1,6 +1,6 @@
 //! Errors of requests.
 
-use castd_actors::{Code, Error};
+use castd_storage::{Code, Error};
 
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

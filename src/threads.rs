@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use castd_actors::Code;
+use castd_storage::Code;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use castd_storage::mvcc::View;
 use parking_lot::Mutex;
 
 use crate::framework::{Held, Pool, Stalled};
-use crate::mvcc::View;
 
 /// A watcher or a response keeps a view at most this long, so that the view's files are freed.
 const LIFETIME: Duration = Duration::from_secs(60);

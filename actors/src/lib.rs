@@ -44,27 +44,12 @@ pub mod unsent;
 pub mod wal_writer;
 pub mod watch_hub;
 
-/// Users, their permissions, and their simple tokens.
-pub mod auth {
-    pub use castd_storage::auth::{
-        Access, AuthState, Caller, ORDERED_PERMISSIONS_MAX, Secret, User,
-    };
-
-    pub use crate::apply_loop::{SimpleTokens, TokenChange, split_token};
-}
-
 pub use actor_system::{ActorSystem, LeaseInfo};
-pub use castd_storage::cluster::{self, ClusterState, MemberInfo};
-pub use castd_storage::{ClusterId, EntryId, LogIndex, MemberId, Term};
-pub use castd_storage::{EtcdVersion, block_file, etcd, log_entry, mixed, v2};
-pub use castd_storage::{damage, disk, failure, pinned, space};
 #[cfg(any(test, feature = "sim"))]
 pub use data_dir::sim;
-pub use framework::{Code, Error, MailboxStats};
-pub use mvcc::{Applied, HashKv, Outcome, View};
-pub use mvcc::{quota, snapshot, summary};
+pub use framework::MailboxStats;
+pub use mvcc::{quota, summary};
 pub use raft_node::RaftStatus;
 pub use raft_node::proposer;
-pub use wal_writer::Identity;
 pub use watch_hub::prefix;
 pub use watch_hub::{Chunk, StreamRequest, WatchStreamHandle};

@@ -7,22 +7,23 @@ use std::sync::Arc;
 use castd_actors::actor_system::{
     ActorSystem, ActorSystemConfig, InitialState, Running, WatchThreads, open, start,
 };
-use castd_actors::auth::{Access, Caller};
-use castd_actors::block_file::{MayWait, NoWait, ValueCache};
-use castd_actors::cluster::{Alarm, ClusterState, MemberInfo};
 use castd_actors::data_dir::RealDataDir;
-use castd_actors::disk::RealDisk;
-use castd_actors::framework::Error;
-use castd_actors::mvcc::{CheckpointPolicy, Outcome};
+use castd_actors::mvcc::CheckpointPolicy;
 use castd_actors::quota::Quota;
-use castd_actors::wal_writer::{Identity, WalOptions};
-use castd_actors::{Chunk, ClusterId, MemberId, StreamRequest};
+use castd_actors::{Chunk, StreamRequest};
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest,
     RangeRequest, WatchCreateRequest, WatchResponse,
 };
+use castd_storage::auth::{Access, Caller};
+use castd_storage::block_file::{MayWait, NoWait, ValueCache};
+use castd_storage::cluster::{Alarm, ClusterState, MemberInfo};
+use castd_storage::disk::RealDisk;
+use castd_storage::mvcc::Outcome;
+use castd_storage::wal::{Identity, WalOptions};
+use castd_storage::{ClusterId, Error, MemberId};
 
 use tokio::sync::mpsc;
 

@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use castd_actors::Error;
 use castd_actors::framework::{Held, Pool};
+use castd_storage::Error;
 use tonic::Status;
 
 use crate::services::ServiceError;

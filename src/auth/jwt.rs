@@ -13,8 +13,8 @@ use aws_lc_rs::signature::{
 use aws_lc_rs::{error, hmac};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use castd_actors::Error;
-use castd_actors::auth::Caller;
+use castd_storage::Error;
+use castd_storage::auth::Caller;
 use castd_tls::pem::{self, Block};
 use rustls::pki_types::PrivateKeyDer;
 use serde::Deserialize;

@@ -2,7 +2,7 @@
 //!
 //! Owns: the threads that verify passwords, and the keys for JSON web tokens. Receives: credentials
 //! from the [`services`](crate::services). Never: decides what a user may do. Permissions are part
-//! of the replicated state; see [`castd_actors::auth::AuthState`].
+//! of the replicated state; see [`castd_storage::auth::AuthState`].
 
 mod jwt;
 mod passwords;

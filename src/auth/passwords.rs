@@ -5,8 +5,8 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bcrypt::Version;
-use castd_actors::Code;
-use castd_actors::auth::Secret;
+use castd_storage::Code;
+use castd_storage::auth::Secret;
 use tokio::sync::Semaphore;
 
 use super::verifier::{LoginLimits, Verifier};

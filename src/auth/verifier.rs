@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
-use castd_actors::Error;
-use castd_actors::auth::Secret;
+use castd_storage::Error;
+use castd_storage::auth::Secret;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;

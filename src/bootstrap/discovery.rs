@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use castd_actors::MemberId;
 use castd_client::{Client, ClientOptions, prefix_end};
 use castd_common::go::parse_int;
 use castd_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, WatchCreateRequest};
 use castd_proto::mvccpb::KeyValue;
 use castd_proto::mvccpb::event::EventType;
+use castd_storage::MemberId;
 use castd_tls::{Connector, LoadError};
 use tonic::Status;
 

@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use castd_actors::MemberId;
 use castd_common::fetch::send;
 use castd_proto::mvccpb::KeyValue;
+use castd_storage::MemberId;
 use castd_tls::{Connector, TlsOptions};
 use http::header::CONTENT_TYPE;
 use http::{Method, Request, Uri};

@@ -15,11 +15,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use castd_actors::actor_system::InitialState;
-use castd_actors::cluster::{ClusterState, MemberInfo, cluster_id, member_id};
 use castd_actors::cluster_monitor::Version;
 use castd_actors::peer_transport::{Dialer, Refusal};
-use castd_actors::{Identity, MemberId};
 use castd_common::ETCD_VERSION;
+use castd_storage::MemberId;
+use castd_storage::cluster::{ClusterState, MemberInfo, cluster_id, member_id};
+use castd_storage::wal::Identity;
 
 use crate::config::{self, Config, Discovery, InitialCluster, Url, check_same_urls};
 use remote::{RemoteCluster, Requests};
@@ -332,7 +333,7 @@ pub(crate) fn warn_if_alone(config: &Config, cluster: &ClusterState) {
 
 #[cfg(test)]
 mod tests {
-    use castd_actors::ClusterId;
+    use castd_storage::ClusterId;
 
     use super::*;
 

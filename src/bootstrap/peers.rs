@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use castd_actors::etcd::read_cluster;
-use castd_actors::mixed::{EtcdRelease, Program};
 use castd_actors::peer_transport::Dialer;
-use castd_actors::{ClusterId, MemberId, MemberInfo};
+use castd_storage::cluster::MemberInfo;
+use castd_storage::etcd::read_cluster;
+use castd_storage::mixed::{EtcdRelease, Program};
+use castd_storage::{ClusterId, MemberId};
 use futures_util::future::join_all;
 
 use super::remote::{self, Requests};

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use castd_actors::space::Space;
+use castd_storage::space::Space;
 
 use crate::config::Config;
 

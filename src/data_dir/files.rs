@@ -5,8 +5,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use castd_actors::disk::{Disk, RealDisk, private_file};
 use castd_common::os::sync_parent;
+use castd_storage::disk::{Disk, RealDisk, private_file};
 
 /// A file operation failed.
 #[derive(Debug, thiserror::Error)]

@@ -10,7 +10,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use castd_actors::disk::{Disk, RealDisk, private_dir, private_file};
+use castd_storage::disk::{Disk, RealDisk, private_dir, private_file};
 use rustix::fs::{FlockOperation, flock};
 
 use files::{FileError, exists};

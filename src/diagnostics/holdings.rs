@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use castd_actors::{ActorSystem, Error};
+use castd_actors::ActorSystem;
 use castd_common::holders::host_of;
 use castd_proto::castdpb::Holding;
+use castd_storage::Error;
 
 use super::tally::{Counts, Group, Tally};
 

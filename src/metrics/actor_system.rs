@@ -1,8 +1,10 @@
 //! Metrics that are read from the actor system on each scrape.
 
-use castd_actors::mixed::checks_outer_ranges;
-use castd_actors::{ActorSystem, MailboxStats, MemberId, RaftStatus, View};
+use castd_actors::{ActorSystem, MailboxStats, RaftStatus};
 use castd_proto::etcdserverpb::AlarmType;
+use castd_storage::MemberId;
+use castd_storage::mixed::checks_outer_ranges;
+use castd_storage::mvcc::View;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 

@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use castd_actors::data_dir::MemberFiles;
-use castd_actors::disk::RealDisk;
-use castd_actors::etcd::read_revision;
-use castd_actors::wal_writer::is_segment;
+use castd_storage::disk::RealDisk;
+use castd_storage::etcd::read_revision;
+use castd_storage::wal::is_segment;
 
 use super::{is_etcd_file, kept_files};
 use crate::data_dir::files::{FileError, failed, list};

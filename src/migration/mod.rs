@@ -20,13 +20,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use castd_actors::EtcdVersion;
 use castd_actors::actor_system::{OpenError, create};
-use castd_actors::block_file::BlockFiles;
-use castd_actors::disk::RealDisk;
-use castd_actors::etcd::{EtcdError, has_never_started, has_unused_database, read_member};
-use castd_actors::wal_writer::WalOptions;
 use castd_common::os::sync_parent;
+use castd_storage::EtcdVersion;
+use castd_storage::block_file::BlockFiles;
+use castd_storage::disk::RealDisk;
+use castd_storage::etcd::{EtcdError, has_never_started, has_unused_database, read_member};
+use castd_storage::wal::WalOptions;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::data_dir::files::{

@@ -8,11 +8,11 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use castd_actors::Term;
 use castd_actors::actor_system::open_stopped;
-use castd_actors::disk::{RealDisk, private_dir};
-use castd_actors::etcd::read_term;
 use castd_common::os::sync_parent;
+use castd_storage::Term;
+use castd_storage::disk::{RealDisk, private_dir};
+use castd_storage::etcd::read_term;
 
 use super::{MigrationError, has_etcd_data, migrate, recover};
 use crate::data_dir::files::{FileError, exists, failed, list, move_entry, remove};

@@ -6,9 +6,10 @@
 use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime};
 
+use castd_actors::ActorSystem;
 use castd_actors::peer_transport::Dialer;
-use castd_actors::{ActorSystem, MemberInfo};
 use castd_common::go::GoDuration;
+use castd_storage::cluster::MemberInfo;
 use futures_util::future::join_all;
 
 use crate::bootstrap::remote::{self, Requests};

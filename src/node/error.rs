@@ -4,12 +4,12 @@ use std::io;
 
 use castd_actors::actor_system::StartError;
 use castd_actors::cluster_monitor::InitialCheckError;
-use castd_actors::damage::Damage;
 use castd_actors::data_dir::OpenError;
-use castd_actors::failure::is_disk_full;
-use castd_actors::pinned::{DirLost, DirReplaced};
 use castd_actors::storage_monitor::StorageExit;
-use castd_actors::wal_writer::WalError;
+use castd_storage::damage::Damage;
+use castd_storage::failure::is_disk_full;
+use castd_storage::pinned::{DirLost, DirReplaced};
+use castd_storage::wal::WalError;
 
 use crate::bootstrap::join::{self, JoinError};
 use crate::bootstrap::peers::PeerError;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use castd_actors::failure::Failure;
 use castd_actors::framework::FatalReport;
 use castd_common::logging::FATAL;
+use castd_storage::failure::Failure;
 
 use crate::config::Config;
 use crate::data_dir::disk_space::DiskSpace;

@@ -2,13 +2,15 @@
 
 use std::time::{Duration, SystemTime};
 
+use castd_actors::ActorSystem;
 use castd_actors::actor_system::{StartError, start};
 use castd_actors::cluster_monitor::Quarantine;
 use castd_actors::data_dir::{InitialState, OpenError, Opened, RealDataDir, open};
-use castd_actors::disk::RealDisk;
 use castd_actors::peer_transport::Dialer;
-use castd_actors::wal_writer;
-use castd_actors::{ActorSystem, ClusterId, ClusterState, Identity, MemberId};
+use castd_storage::cluster::ClusterState;
+use castd_storage::disk::RealDisk;
+use castd_storage::wal::{self, Identity};
+use castd_storage::{ClusterId, MemberId};
 use futures_util::FutureExt;
 use futures_util::future::{join3, try_join};
 use prometheus::Registry;
@@ -298,7 +300,7 @@ async fn bootstrap_without_data(
     dialer: &Dialer,
     listeners: &Listeners,
 ) -> Result<Option<(Identity, InitialState)>, RunError> {
-    if wal_writer::exists(&config.wal_dir()).map_err(OpenError::Wal)? {
+    if wal::exists(&config.wal_dir()).map_err(OpenError::Wal)? {
         if config.discovery != Discovery::Static {
             tracing::warn!("discovery is ignored since cluster already initialized");
         }

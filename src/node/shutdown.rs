@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use actix_rt::SystemRunner;
+use castd_actors::ActorSystem;
 use castd_actors::actor_system::{LastCheckpoint, Running};
 use castd_actors::checkpointer::Checkpointer;
 use castd_actors::framework::Arbiters;
-use castd_actors::{ActorSystem, MemberId};
+use castd_storage::MemberId;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::config::Config;

@@ -9,8 +9,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use castd_actors::{ActorSystem, LogIndex, MemberId};
+use castd_actors::ActorSystem;
 use castd_common::os::extend_start_timeout;
+use castd_storage::{LogIndex, MemberId};
 
 pub(crate) const THREAD_NAME: &str = "starting";
 

@@ -4,9 +4,9 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use castd_actors::ActorSystem;
-use castd_actors::auth::Caller;
 use castd_proto::etcdserverpb::V2Request;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
+use castd_storage::auth::Caller;
 
 /// How often the leader checks for expired keys. etcd uses the same interval.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use castd_actors::actor_system::{Budgets, StartError};
-use castd_actors::block_file::{CacheMetrics, ValueCache};
 use castd_actors::framework::{Published, Publisher};
+use castd_storage::block_file::{CacheMetrics, ValueCache};
 use prometheus::Registry;
 
 use super::plan::Plan;

@@ -1,7 +1,6 @@
 //! The Auth service: users, roles and logins.
 
-use castd_actors::auth::{AuthState, ORDERED_PERMISSIONS_MAX, Secret, split_token};
-use castd_actors::{Code, Error, Outcome};
+use castd_actors::apply_loop::split_token;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
@@ -16,6 +15,9 @@ use castd_proto::etcdserverpb::{
     AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse,
     InternalAuthenticateRequest, ResponseHeader,
 };
+use castd_storage::auth::{AuthState, ORDERED_PERMISSIONS_MAX, Secret};
+use castd_storage::mvcc::Outcome;
+use castd_storage::{Code, Error};
 use rand::RngExt;
 
 use super::kv::unexpected_outcome;
@@ -67,7 +69,7 @@ pub(crate) async fn role_add(
 ///
 /// If the role already has a permission for the same range, castd updates it, but etcd may add a
 /// duplicate. Every log entry must have the same effect in etcd and castd, so in that case the old
-/// permission is revoked first. See [`Rules`](castd_actors::log_entry::Rules).
+/// permission is revoked first. See [`Rules`](castd_storage::log_entry::Rules).
 pub(crate) async fn role_grant_permission(
     call: Call,
     request: AuthRoleGrantPermissionRequest,

@@ -4,11 +4,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use castd_actors::auth::{Access, Caller, Secret, split_token};
+use castd_actors::apply_loop::split_token;
 use castd_actors::watch_hub::CreatedRevision;
-use castd_actors::{Applied, Error, Term};
 use castd_proto::etcdserverpb::ResponseHeader;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
+use castd_storage::auth::{Access, Caller, Secret};
+use castd_storage::mvcc::Applied;
+use castd_storage::{Error, Term};
 use futures_util::FutureExt;
 
 use super::Services;

@@ -2,13 +2,13 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use castd_actors::cluster::member_id;
-use castd_actors::{Error, MemberId, MemberInfo};
 use castd_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
 };
+use castd_storage::cluster::{MemberInfo, member_id};
+use castd_storage::{Error, MemberId};
 
 use super::{Call, ServiceResult};
 use crate::config::Url;

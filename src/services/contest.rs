@@ -11,8 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use castd_actors::auth::Caller;
-use castd_actors::{ActorSystem, Chunk, Code, Error, StreamRequest, WatchStreamHandle};
+use castd_actors::{ActorSystem, Chunk, StreamRequest, WatchStreamHandle};
 use castd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -23,6 +22,8 @@ use castd_proto::etcdserverpb::{
     RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
 };
 use castd_proto::mvccpb::{Event, KeyValue};
+use castd_storage::auth::Caller;
+use castd_storage::{Code, Error};
 use futures_util::TryStreamExt;
 use tokio::sync::mpsc;
 

@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;
 
-use castd_actors::Error;
-use castd_actors::log_entry::puts_deleted_key;
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{DeleteRangeRequest, RequestOp};
+use castd_storage::Error;
+use castd_storage::log_entry::puts_deleted_key;
 
 /// Checks that one branch of a transaction writes no key twice.
 ///

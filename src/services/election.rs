@@ -1,12 +1,12 @@
 //! The Election service.
 
 use bytes::Bytes;
-use castd_actors::Code;
 use castd_proto::etcdserverpb::ResponseHeader;
 use castd_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
+use castd_storage::Code;
 use futures_util::stream::{self, StreamExt};
 
 use super::contest::{

@@ -2,8 +2,8 @@
 
 use bytes::buf::UninitSlice;
 use bytes::{Buf, BufMut, Bytes};
-use castd_actors::mvcc::BLOCK_BYTES;
 use castd_actors::unsent::UnsentBytes;
+use castd_storage::mvcc::BLOCK_BYTES;
 
 /// Values of at least this size are sent directly from the store's memory, without a copy. Smaller
 /// values are copied, because each uncopied value forces an HTTP/2 frame to end.

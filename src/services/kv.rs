@@ -4,12 +4,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use castd_actors::auth::{Access, Caller};
-use castd_actors::block_file::{NoWait, WaitPolicy};
-use castd_actors::mvcc::{Allowance, ReadError};
 use castd_actors::quota::{put_cost_bytes, txn_cost_bytes};
 use castd_actors::summary::Detail;
-use castd_actors::{Code, Error, Outcome, View};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::response_op::Response;
@@ -17,6 +13,10 @@ use castd_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
+use castd_storage::auth::{Access, Caller};
+use castd_storage::block_file::{NoWait, WaitPolicy};
+use castd_storage::mvcc::{Allowance, Outcome, ReadError, View};
+use castd_storage::{Code, Error};
 
 use super::read::ViewRead;
 use super::read_threads::Cost;

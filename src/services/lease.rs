@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::task::{Poll, ready};
 
-use castd_actors::Outcome;
 use castd_actors::quota::LEASE_COST_BYTES;
 use castd_actors::summary::Detail;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -12,6 +11,7 @@ use castd_proto::etcdserverpb::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
+use castd_storage::mvcc::Outcome;
 use futures_util::future::ready;
 use futures_util::stream::{self, Stream, StreamExt};
 use futures_util::{FutureExt, TryFutureExt};

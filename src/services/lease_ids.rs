@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use castd_actors::MemberId;
+use castd_storage::MemberId;
 
 /// Generates positive lease ids that are unique in the cluster. From the highest bit down, the
 /// first id consists of 16 bits of the member's id, 40 bits of the process's start time in

@@ -3,8 +3,6 @@
 use std::time::Instant;
 
 use castd_actors::cluster_monitor::storage_version;
-use castd_actors::pinned::DirFault;
-use castd_actors::{Code, Error, MemberId, Outcome};
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
@@ -12,6 +10,9 @@ use castd_proto::etcdserverpb::{
     HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest,
     MoveLeaderResponse, StatusRequest, StatusResponse,
 };
+use castd_storage::mvcc::Outcome;
+use castd_storage::pinned::DirFault;
+use castd_storage::{Code, Error, MemberId};
 
 use super::kv::unexpected_outcome;
 use super::read_threads::Cost;

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use castd_actors::auth::Caller;
-use castd_actors::block_file::MayWait;
-use castd_actors::mvcc::{MessagePlan, RangeSummary, ReadError};
-use castd_actors::{Chunk, View};
+use castd_actors::Chunk;
 use castd_proto::etcdserverpb::range_request::SortTarget;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
+use castd_storage::auth::Caller;
+use castd_storage::block_file::MayWait;
+use castd_storage::mvcc::{MessagePlan, RangeSummary, ReadError, View};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use super::read_threads::Cost;

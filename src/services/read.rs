@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use castd_actors::block_file::{MayWait, NoWait, NotInMemory, WaitPolicy};
-use castd_actors::damage::Damage;
-use castd_actors::mvcc::{Allowance, DeferredPairs, MessagePlan, ReadError};
-use castd_actors::{Code, View};
 use castd_proto::etcdserverpb::response_op::Response;
+use castd_storage::Code;
+use castd_storage::block_file::{MayWait, NoWait, NotInMemory, WaitPolicy};
+use castd_storage::damage::Damage;
+use castd_storage::mvcc::{Allowance, DeferredPairs, MessagePlan, ReadError, View};
 use prost::Message;
 
 use super::read_threads::Cost;

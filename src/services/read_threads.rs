@@ -7,9 +7,9 @@
 use std::borrow::Borrow;
 use std::sync::Arc;
 
-use castd_actors::View;
-use castd_actors::block_file::MayWait;
 use castd_proto::etcdserverpb::RangeRequest;
+use castd_storage::block_file::MayWait;
+use castd_storage::mvcc::View;
 use prometheus::IntGauge;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

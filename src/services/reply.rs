@@ -1,8 +1,9 @@
 //! The result type of handlers, and the encoding of large responses.
 
 use bytes::Bytes;
+use castd_actors::Chunk;
 use castd_actors::unsent::UnsentBytes;
-use castd_actors::{Chunk, Code};
+use castd_storage::Code;
 use futures_util::future::ready;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;

@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use castd_actors::ActorSystem;
 use castd_actors::framework::ticks;
-use castd_actors::{ActorSystem, Error, MemberId};
+use castd_storage::{Error, MemberId};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use prometheus::Registry;

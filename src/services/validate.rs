@@ -3,13 +3,13 @@
 //! The checks and their order match etcd's. The order matters, because a client sees only the first
 //! error.
 
-use castd_actors::mvcc::LEASE_TTL_MAX_S;
-use castd_actors::{Code, Error};
 use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
+use castd_storage::mvcc::LEASE_TTL_MAX_S;
+use castd_storage::{Code, Error};
 
 use super::{ServiceError, duplicate_keys};
 

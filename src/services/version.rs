@@ -1,14 +1,14 @@
 //! `Maintenance/Downgrade`: lowers the cluster version, as in etcd. castd adds an upgrade action,
 //! which raises the cluster version.
 
-use castd_actors::auth::Caller;
-use castd_actors::{Code, Error, EtcdVersion};
 use castd_proto::UPGRADE_ACTION;
 use castd_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
     ClusterVersionSetRequest, DowngradeInfoSetRequest, DowngradeRequest, DowngradeResponse,
 };
+use castd_storage::auth::Caller;
+use castd_storage::{Code, Error, EtcdVersion};
 
 use super::{Call, ServiceError, ServiceResult};
 

@@ -9,12 +9,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use castd_actors::auth::Access;
-use castd_actors::mvcc::MessagePlan;
 use castd_actors::watch_hub::{DeferredEvents, REQUEST_BATCH_MAX};
-use castd_actors::{Chunk, Error, StreamRequest, WatchStreamHandle};
+use castd_actors::{Chunk, StreamRequest, WatchStreamHandle};
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
+use castd_storage::Error;
+use castd_storage::auth::Access;
+use castd_storage::mvcc::MessagePlan;
 use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
@@ -269,8 +270,8 @@ impl Drop for WatchStream {
 
 #[cfg(test)]
 mod tests {
-    use castd_actors::Code;
     use castd_proto::etcdserverpb::WatchCancelRequest;
+    use castd_storage::Code;
     use futures_util::stream;
 
     use super::*;

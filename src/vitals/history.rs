@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use castd_actors::View;
+use castd_storage::mvcc::View;
 
 use crate::config::AutoCompaction;
 

@@ -10,11 +10,11 @@ use castd::internal::{Endpoint, Listeners, ServerHandle, ServerOptions, ServiceO
 use castd_actors::actor_system::{
     self, ActorSystemConfig, InitialState, Running, WatchThreads, open,
 };
-use castd_actors::cluster::{ClusterState, MemberInfo};
 use castd_actors::data_dir::RealDataDir;
-use castd_actors::disk::RealDisk;
-use castd_actors::wal_writer::{Identity, WalOptions};
-use castd_actors::{ClusterId, MemberId};
+use castd_storage::cluster::{ClusterState, MemberInfo};
+use castd_storage::disk::RealDisk;
+use castd_storage::wal::{Identity, WalOptions};
+use castd_storage::{ClusterId, MemberId};
 
 const MEMBER_ID: u64 = 7;
 
@@ -64,7 +64,7 @@ pub async fn start_in_cluster(
         ..ActorSystemConfig::for_tests()
     };
     let wal = WalOptions { segment_bytes: 8 << 20, ..WalOptions::new(dir.join("wal")) };
-    let values = Arc::new(castd_actors::block_file::ValueCache::without_metrics(1 << 20));
+    let values = Arc::new(castd_storage::block_file::ValueCache::without_metrics(1 << 20));
     let dir = RealDataDir { disk: RealDisk::default(), wal, snap: dir.join("snap"), values };
     let opened = open(&dir, identity, &InitialState::Bootstrap(bootstrap), false).unwrap();
     let (actors, running) = actor_system::start(opened, &config).unwrap();

@@ -9,26 +9,31 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use castd_storage::block_file::BlockFiles;
+use castd_storage::checkpoint::{CheckpointStore, CheckpointWritten, StoreError};
+use castd_storage::cluster::ClusterState;
+use castd_storage::disk::Disk;
+use castd_storage::log_entry::first_proposal_id;
+use castd_storage::mvcc::{HashKv, LeaseMeta, Store, View};
+use castd_storage::v2::V2Store;
+use castd_storage::wal::{Identity, Wal, WalError};
+use castd_storage::{LogIndex, MemberId};
 use prometheus::Registry;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::config::{ActorSystemConfig, PeerConfig};
 use super::handle::{ActorSystem, Shared};
 use super::mailboxes::{MVCC_QUERIES_MAX, Mailboxes, mailboxes};
+use crate::apply_loop::SimpleTokens;
 use crate::apply_loop::{ApplyCore, ApplyEdges, ApplyLoop, ApplyMessage, TokenUse};
-use crate::auth::SimpleTokens;
 use crate::checkpointer::{
-    CheckpointEvents, CheckpointMetrics, CheckpointStore, CheckpointWriter, CheckpointWritten,
-    CheckpointerHandle, StoreError, checkpoint_writer,
+    CheckpointEvents, CheckpointMetrics, CheckpointWriter, CheckpointerHandle, checkpoint_writer,
 };
-use crate::cluster::ClusterState;
 use crate::cluster_monitor::{
     ClusterMonitor, MonitorEdges, MonitorMessage, MonitorMetrics, MonitorStatus, StoreHashes,
     Version,
 };
 use crate::compactor::{Compactor, CompactorEdges, CompactorMessage, CompactorSettings, Schedule};
 use crate::data_dir::Opened;
-use crate::disk::Disk;
 use crate::framework::{
     Clock, FatalReport, Inbox, Mailbox, MailboxRegistry, Published, Publisher, ThreadInbox,
     ThreadMailbox, request_timeout,
@@ -37,10 +42,8 @@ use crate::lease_manager::{
     KEEP_ALIVES_MAX, KeepAliveQueue, KeepAliveSettings, LeaseCore, LeaseEdges, LeaseManager,
     LeaseMessage, LeaseMetrics, LeaseSettings,
 };
-use crate::log_entry::first_proposal_id;
 use crate::mvcc::{
-    HashKv, LeaseMeta, Mvcc, MvccEdges, MvccHandle, MvccMessage, MvccMetrics, MvccSettings, Store,
-    StoreCounters, View,
+    Mvcc, MvccEdges, MvccHandle, MvccMessage, MvccMetrics, MvccSettings, StoreCounters,
 };
 use crate::peer_transport::{
     PeerEdges, PeerMessage, PeerMetrics, PeerService, PeerSettings, PeerStatus, ServiceEdges,
@@ -54,12 +57,8 @@ use crate::raft_node::{
 use crate::storage_monitor::{
     FailureInboxes, FailureReporter, StorageEdges, StorageExit, StorageMonitor,
 };
-use crate::v2::V2Store;
-use crate::wal_writer::{
-    self, Identity, Wal, WalError, WalEvents, WalHandle, WalMetrics, WalWriter,
-};
+use crate::wal_writer::{self, WalEvents, WalHandle, WalMetrics, WalWriter};
 use crate::watch_hub::{HubEdges, HubMessage, HubMetrics, HubSettings, WatchHubHandle};
-use crate::{LogIndex, MemberId};
 
 /// A read index request is sent again if it is still unanswered after this time, as in etcd.
 const READ_RETRY: Duration = Duration::from_millis(500);

@@ -4,13 +4,14 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
+use castd_storage::mvcc::KeyBudget;
 use prometheus::Registry;
 
 use crate::cluster_monitor::MonitorSettings;
 use crate::compactor::{AutoCompaction, ScrubPace};
 use crate::framework::{FatalReport, Pool, Published};
 use crate::kept_views::KeptViews;
-use crate::mvcc::{CheckpointPolicy, KeyBudget};
+use crate::mvcc::CheckpointPolicy;
 use crate::peer_transport::{Dialer, EtcdLimits};
 use crate::quota::Quota;
 use crate::raft_node::{MembershipRules, RaftBudgets};

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use castd_storage::Error;
+use castd_storage::pinned::DirFault;
+
 use super::ActorSystem;
-use crate::framework::{Error, run_blocking};
+use crate::framework::run_blocking;
 use crate::mvcc::{MvccMessage, QueryReply};
-use crate::pinned::DirFault;
 use crate::wal_writer::WalMessage;
 
 /// Number of records in one step of a defragmentation. A step blocks writes for about a

@@ -8,34 +8,36 @@ use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
     AlarmType, ClusterMemberAttrSetRequest, MemberAttributes, ResponseHeader,
 };
+use castd_storage::auth::Caller;
 use castd_storage::block_file::BlockFiles;
+use castd_storage::cluster::{Alarm, MemberInfo};
+use castd_storage::damage::Damage;
+use castd_storage::log_entry::prepare_txn;
+use castd_storage::mixed::add_range_guards;
+use castd_storage::mvcc::{Applied, Outcome, View};
+use castd_storage::snapshot::Export;
+use castd_storage::v2::V2Store;
+use castd_storage::wal::Identity;
+use castd_storage::{Error, LogIndex, MemberId, Term};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::service::Routes;
 
 use super::Budgets;
 use super::request_batcher::RequestBatcher;
+use crate::apply_loop::SimpleTokens;
 use crate::apply_loop::{ApplyMessage, TokenUse};
-use crate::auth::{Caller, SimpleTokens};
-use crate::cluster::{Alarm, MemberInfo};
 use crate::cluster_monitor::{MonitorMessage, MonitorStatus, ProposalCheck, StoreHashes};
 use crate::compactor::CompactorMessage;
-use crate::damage::Damage;
-use crate::framework::{Error, Mailbox, MailboxRegistry, MailboxStats, Published, SendError};
+use crate::framework::{Mailbox, MailboxRegistry, MailboxStats, Published, SendError};
 use crate::lease_manager::{LeaseHandle, LeaseMessage};
-use crate::log_entry::prepare_txn;
-use crate::mixed::add_range_guards;
-use crate::mvcc::{Applied, CommitNotice, MvccHandle, Outcome, StoreCounters, View, Withdrawal};
+use crate::mvcc::{CommitNotice, MvccHandle, StoreCounters, Withdrawal};
 use crate::peer_transport::{PeerMessage, PeerService, PeerSettings, PeerStatus};
 use crate::proposer::Proposer;
 use crate::quota::Quota;
 use crate::raft_node::{MembershipRules, PromotionMetrics, RaftHandle, RaftMessage, RaftStatus};
-use crate::snapshot::Export;
 use crate::storage_monitor::FailureReporter;
-use crate::v2::V2Store;
-use crate::wal_writer::Identity;
 use crate::wal_writer::WalHandle;
 use crate::watch_hub::{Chunk, LaggingWatchers, WatchHubHandle, WatchStreamHandle};
-use crate::{LogIndex, MemberId, Term};
 
 /// A handle to the running actors. Cheap to clone; usable from any thread.
 #[derive(Clone, Debug)]

@@ -1,12 +1,12 @@
 //! Decides whether the keys fill the memory. Every member stores a new key, but only the member that
 //! receives the put can refuse it. So that member also respects the limits of the voters.
 
+use castd_storage::MemberId;
+use castd_storage::cluster::quorum;
+use castd_storage::mvcc::View;
 use smallvec::SmallVec;
 
 use super::ActorSystem;
-use crate::MemberId;
-use crate::cluster::quorum;
-use crate::mvcc::View;
 
 /// The memory that keys may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

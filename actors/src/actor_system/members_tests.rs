@@ -3,14 +3,15 @@
 use std::pin::pin;
 use std::task::Waker;
 
+use castd_storage::cluster::{ClusterState, MemberInfo};
+use castd_storage::sim::SimDisk;
+use castd_storage::wal::Identity;
+use castd_storage::{ClusterId, Error, MemberId};
 use futures_util::FutureExt;
 
 use super::{ActorSystemConfig, Assembled, Incarnation, InitialState, assemble};
-use crate::cluster::{ClusterState, MemberInfo};
-use crate::framework::{Driver, Error, Runtime};
-use crate::sim::{SimDisk, open};
-use crate::wal_writer::Identity;
-use crate::{ClusterId, MemberId};
+use crate::framework::{Driver, Runtime};
+use crate::sim::open;
 
 const MEMBER: MemberId = MemberId::new(7);
 const LEARNER: MemberId = MemberId::new(8);

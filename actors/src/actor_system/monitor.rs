@@ -1,14 +1,13 @@
 //! The methods of [`ActorSystem`] that concern ClusterMonitor: versions, hashes and the quarantine.
 
 use castd_proto::castdpb::answer;
+use castd_storage::mvcc::HashKv;
+use castd_storage::{Error, EtcdVersion, MemberId};
 
 use super::handle::ActorSystem;
 use crate::cluster_monitor::{
     Admission, InitialCheckError, MonitorMessage, MonitorStatus, Quarantine,
 };
-use crate::framework::Error;
-use crate::mvcc::HashKv;
-use crate::{EtcdVersion, MemberId};
 
 impl ActorSystem {
     /// Runs the checks that must pass before this member serves clients, and starts the periodic

@@ -2,15 +2,14 @@
 //! keep-alives and requests for a hash.
 
 use castd_proto::castdpb::{Answer, Question, answer, question};
+use castd_storage::mvcc::HashKv;
+use castd_storage::{Error, EtcdVersion, MemberId};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::handle::ActorSystem;
 use crate::cluster_monitor::Quarantine;
-use crate::framework::Error;
-use crate::mvcc::HashKv;
 use crate::peer_transport::QuestionHandler;
-use crate::{EtcdVersion, MemberId};
 
 impl QuestionHandler for ActorSystem {
     fn answer(&self, _from: MemberId, question: Question) -> BoxFuture<'_, Result<Answer, Error>> {

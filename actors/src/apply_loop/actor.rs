@@ -4,17 +4,19 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use castd_storage::mvcc::OperationKind;
+use castd_storage::v2::V2Store;
+
 use super::auth::skipped_revocations;
 use super::{ApplyCore, ApplyMessage, Committed, Install, Plan, TokenUse};
-use crate::auth::{SimpleTokens, TokenChange};
+use super::{SimpleTokens, TokenChange};
 use crate::compactor::CompactorMessage;
 use crate::framework::{
     Actor, Context, FatalReport, Inbox, Mailbox, Publisher, SendError, ThreadMailbox,
 };
-use crate::mvcc::{ApplyBatch, MvccMessage, OperationKind};
+use crate::mvcc::{ApplyBatch, MvccMessage};
 use crate::peer_transport::PeerMessage;
 use crate::raft_node::RaftCompletion;
-use crate::v2::V2Store;
 
 /// The mailboxes to which ApplyLoop sends, and the state that it publishes.
 #[derive(Debug)]

@@ -7,14 +7,14 @@ use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
 };
+use castd_storage::auth::{Access, Secret};
+use castd_storage::cluster::ClusterState;
+use castd_storage::log_entry::Rules;
+use castd_storage::mvcc::Outcome;
+use castd_storage::{Error, LogIndex};
 use tracing::info;
 
-use crate::LogIndex;
-use crate::auth::{Access, Secret, TokenChange};
-use crate::cluster::ClusterState;
-use crate::framework::Error;
-use crate::log_entry::Rules;
-use crate::mvcc::Outcome;
+use super::TokenChange;
 
 /// Whether the operation is a login or changes the auth state. [`apply`] handles these operations.
 pub(super) fn is_auth_operation(op: &Op) -> bool {

@@ -5,16 +5,17 @@ use std::sync::Arc;
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
+use castd_storage::auth::{Access, Caller};
+use castd_storage::cluster::{Alarm, ClusterState};
+use castd_storage::log_entry::{Rules, decode_request, has_put};
+use castd_storage::mixed::{PeerRules, remove_outer_ranges};
+use castd_storage::mvcc::{OperationKind, OperationName, Outcome};
+use castd_storage::{Error, InjectedFault, LogIndex, MemberId, Term, is_injected};
 use raft::eraftpb::{ConfChange, Entry, EntryType};
 
+use super::TokenChange;
 use super::{Committed, CommittedEntry, auth, membership};
-use crate::auth::{Access, Caller, TokenChange};
-use crate::cluster::{Alarm, ClusterState};
-use crate::framework::{Error, InjectedFault, is_injected};
-use crate::log_entry::{Rules, decode_request, has_put};
-use crate::mixed::{PeerRules, remove_outer_ranges};
-use crate::mvcc::{ApplyBatch, Operation, OperationKind, OperationName, Outcome};
-use crate::{LogIndex, MemberId, Term};
+use crate::mvcc::{ApplyBatch, Operation};
 
 /// Everything that ApplyLoop must send or publish as the result of a batch of committed entries.
 #[derive(Debug)]
@@ -355,8 +356,8 @@ mod tests {
     use raft::eraftpb::ConfChangeType;
 
     use super::*;
-    use crate::cluster::{MemberChange, MemberInfo};
-    use crate::log_entry::{conf_change, encode_request};
+    use castd_storage::cluster::{MemberChange, MemberInfo};
+    use castd_storage::log_entry::{conf_change, encode_request};
 
     fn core() -> ApplyCore {
         ApplyCore::new(ClusterState::default())

@@ -1,12 +1,10 @@
 //! Applies committed membership changes to the list of members, and translates them for raft.
 
+use castd_storage::cluster::{ClusterState, MemberChange};
+use castd_storage::log_entry::{conf_change, decode_member_change};
+use castd_storage::mvcc::OperationName;
+use castd_storage::{Error, InjectedFault, LogIndex, is_injected};
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType};
-
-use crate::LogIndex;
-use crate::cluster::{ClusterState, MemberChange};
-use crate::framework::{Error, InjectedFault, is_injected};
-use crate::log_entry::{conf_change, decode_member_change};
-use crate::mvcc::OperationName;
 
 /// The result of a committed membership change, which was either applied or refused.
 #[derive(Debug)]

@@ -19,6 +19,8 @@ mod core;
 mod membership;
 mod tokens;
 
+use castd_storage::snapshot::ReceivedSnapshot;
+use castd_storage::{LogIndex, Term};
 use raft::eraftpb::Entry;
 
 pub use actor::{ApplyEdges, ApplyLoop};
@@ -26,8 +28,6 @@ pub use core::{ApplyCore, Plan};
 pub use tokens::{SimpleTokens, TokenChange, TokenUse, split_token};
 
 use crate::mvcc::Reply;
-use crate::snapshot::ReceivedSnapshot;
-use crate::{LogIndex, Term};
 
 /// Messages to ApplyLoop. RaftNode sends its messages in log order.
 #[derive(Debug)]

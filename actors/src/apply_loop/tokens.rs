@@ -17,9 +17,9 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
+use castd_storage::LogIndex;
 use castd_storage::auth::Secret;
 
-use crate::LogIndex;
 use crate::framework::Clock;
 
 /// Number of shards in the table of tokens. The table is copied on write. Sharding keeps a login

@@ -4,12 +4,14 @@ use std::io;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use castd_storage::checkpoint::{CheckpointJob, CheckpointStore};
+use castd_storage::pinned::DirFault;
+
 use super::metrics::CheckpointMetrics;
-use super::{CheckpointEvents, CheckpointJob, CheckpointMessage, CheckpointStore};
+use super::{CheckpointEvents, CheckpointMessage};
 use crate::framework::{
     Actor, Context, MailboxRegistry, Runtime, SendError, ThreadInbox, ThreadMailbox,
 };
-use crate::pinned::DirFault;
 
 /// How often an idle checkpointer closes the deleted files that have no readers left. The disk
 /// space of a deleted file is freed only when the file is closed.
@@ -189,11 +191,11 @@ mod tests {
     use prometheus::Registry;
 
     use super::*;
-    use crate::checkpointer::{
+    use castd_storage::checkpoint::{
         CheckpointInfo, CheckpointWritten, LoadVisitor, Reclaim, StoreError,
     };
-    use crate::mvcc::Store;
-    use crate::{LogIndex, Term};
+    use castd_storage::mvcc::Store;
+    use castd_storage::{LogIndex, Term};
 
     fn job(applied_index: u64) -> CheckpointJob {
         let applied_index = LogIndex::new(applied_index);

@@ -1,6 +1,6 @@
 //! Messages to the checkpointer, and its reports.
 
-use super::{CheckpointJob, CheckpointWritten, StoreError};
+use castd_storage::checkpoint::{CheckpointJob, CheckpointWritten, StoreError};
 
 /// A message to the checkpointer.
 #[derive(Debug)]

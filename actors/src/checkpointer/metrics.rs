@@ -1,8 +1,7 @@
 //! The checkpointer's metrics.
 
+use castd_storage::checkpoint::CheckpointWritten;
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge, Registry, exponential_buckets};
-
-use super::CheckpointWritten;
 
 /// The checkpointer's metrics; all clones update the same metrics.
 #[derive(Clone, Debug)]

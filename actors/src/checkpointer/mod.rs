@@ -11,12 +11,6 @@ mod actor;
 mod messages;
 mod metrics;
 
-pub use castd_storage::Revision;
-pub use castd_storage::checkpoint::{
-    CheckpointInfo, CheckpointJob, CheckpointStore, CheckpointWritten, LoadVisitor, Reclaim,
-    SledStore, SledStoreOptions, StoreError,
-};
-
 pub use actor::{CheckpointWriter, Checkpointer, CheckpointerHandle, checkpoint_writer};
 pub use messages::{CheckpointEvents, CheckpointMessage};
 pub use metrics::CheckpointMetrics;

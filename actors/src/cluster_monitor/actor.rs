@@ -6,6 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use castd_storage::MemberId;
+use castd_storage::disk::RealDisk;
+use castd_storage::mvcc::View;
 use raft::eraftpb::ConfState;
 
 use super::checks::Checks;
@@ -17,10 +20,7 @@ use super::{
     Admission, Digests, MonitorMessage, MonitorMetrics, MonitorSettings, MonitorStatus, Quarantine,
     StoreHashes, Version,
 };
-use crate::MemberId;
-use crate::disk::RealDisk;
 use crate::framework::{Actor, Clock, Context, Inbox, Mailbox, Published, Publisher, run_blocking};
-use crate::mvcc::View;
 use crate::peer_transport::{PeerMessage, PeerStatus};
 use crate::proposer::Proposer;
 use crate::raft_node::{RaftMessage, RaftStatus};

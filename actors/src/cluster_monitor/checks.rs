@@ -8,6 +8,8 @@ use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
     AlarmRequest, AlarmType, ClusterVersionSetRequest, DowngradeInfoSetRequest,
 };
+use castd_storage::auth::Caller;
+use castd_storage::{Error, MemberId};
 
 use super::corruption::{Comparison, compare_compaction, difference};
 use super::hashes::{NEWEST_REVISION, Revisions};
@@ -15,9 +17,7 @@ use super::peer_rules::{check_members_can_apply, new_peer_rules};
 use super::peers::Peers;
 use super::versions::{Version, is_downgraded, next_version};
 use super::{MonitorStatus, StoreHashes};
-use crate::MemberId;
-use crate::auth::Caller;
-use crate::framework::{Error, Published};
+use crate::framework::Published;
 use crate::peer_transport::PeerStatus;
 use crate::proposer::Proposer;
 

@@ -5,6 +5,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use castd_proto::castdpb::answer;
+use castd_storage::cluster::quorum;
+use castd_storage::mvcc::HashKv;
+use castd_storage::{Error, MemberId};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
@@ -14,10 +17,6 @@ use super::checks::Checks;
 use super::hashes::{NEWEST_REVISION, Revisions};
 use super::majority::{Digest, Digests, Verdict};
 use super::peers::Answers;
-use crate::MemberId;
-use crate::cluster::quorum;
-use crate::framework::Error;
-use crate::mvcc::HashKv;
 
 /// The minimum time to wait for a peer to answer a hash request, as in etcd.
 const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(7);

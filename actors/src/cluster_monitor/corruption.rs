@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use castd_proto::castdpb::answer;
+use castd_storage::cluster::quorum;
+use castd_storage::mvcc::HashKv;
+use castd_storage::{Error, MemberId};
 
 use super::hashes::Revisions;
 use super::peers::Answers;
-use crate::MemberId;
-use crate::cluster::quorum;
-use crate::framework::Error;
-use crate::mvcc::HashKv;
 
 /// Why a member must not begin to serve clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

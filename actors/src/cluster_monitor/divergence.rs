@@ -16,9 +16,10 @@
 
 use std::collections::BTreeSet;
 
+use castd_storage::MemberId;
+
 use super::Quarantine;
 use super::majority::{Digests, Verdict};
-use crate::MemberId;
 use crate::peer_transport::PeerStatus;
 
 /// The outcome of a comparison.

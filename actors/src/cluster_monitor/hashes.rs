@@ -1,7 +1,9 @@
 //! The hashes of this member's store.
 
-use crate::framework::{Error, Published, run_blocking};
-use crate::mvcc::{HashKv, ReadError, View};
+use castd_storage::Error;
+use castd_storage::mvcc::{HashKv, ReadError, View};
+
+use crate::framework::{Published, run_blocking};
 use crate::storage_monitor::FailureReporter;
 
 /// In a request for a hash, this revision stands for the newest revision of the store.

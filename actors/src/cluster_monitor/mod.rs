@@ -39,6 +39,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use castd_proto::castdpb::answer;
+use castd_storage::cluster::ClusterState;
+use castd_storage::disk::RealDisk;
+use castd_storage::{EtcdVersion, MemberId};
 use tokio::sync::oneshot;
 
 pub use actor::{ClusterMonitor, ComparedPeers, MonitorEdges, TICK};
@@ -49,10 +52,6 @@ pub use metrics::MonitorMetrics;
 pub(crate) use proposal_check::ProposalCheck;
 pub use quarantine::Quarantine;
 pub use versions::{Version, storage_version};
-
-use crate::cluster::ClusterState;
-use crate::disk::RealDisk;
-use crate::{EtcdVersion, MemberId};
 
 /// Messages to ClusterMonitor.
 #[derive(Debug)]

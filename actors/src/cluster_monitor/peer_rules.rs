@@ -4,13 +4,12 @@
 use std::collections::BTreeSet;
 
 use castd_proto::etcdserverpb::internal_raft_request::Op;
+use castd_storage::auth::{AuthState, Caller};
+use castd_storage::cluster::ClusterState;
+use castd_storage::log_entry::introduced_in;
+use castd_storage::mixed::{Difference, PeerRules, Program, check_proposal};
+use castd_storage::{Error, MemberId};
 
-use crate::MemberId;
-use crate::auth::{AuthState, Caller};
-use crate::cluster::ClusterState;
-use crate::framework::Error;
-use crate::log_entry::introduced_in;
-use crate::mixed::{Difference, PeerRules, Program, check_proposal};
 use crate::peer_transport::PeerStatus;
 
 /// Checks that all members support an operation, and would apply it with the same result as this

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_proto::castdpb::{answer, question};
+use castd_storage::mvcc::View;
+use castd_storage::{Error, MemberId};
 use futures_util::future::join_all;
 use tokio::sync::Notify;
 
-use crate::MemberId;
-use crate::framework::{Clock, Error, Mailbox, Published};
-use crate::mvcc::View;
+use crate::framework::{Clock, Mailbox, Published};
 use crate::peer_transport::{PeerMessage, ask_peer};
 
 /// How long to wait for a peer to report its versions.

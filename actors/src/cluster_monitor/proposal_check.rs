@@ -3,13 +3,14 @@
 
 use castd_proto::etcdserverpb::TxnRequest;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
+use castd_storage::auth::Caller;
+use castd_storage::mixed::{Difference, check_permissions, has_nested_txn};
+use castd_storage::mvcc::View;
+use castd_storage::{Error, MemberId};
 
 use super::peer_rules::check_members_can_apply;
-use crate::MemberId;
-use crate::auth::Caller;
-use crate::framework::{Error, Published};
-use crate::mixed::{Difference, check_permissions, has_nested_txn};
-use crate::mvcc::{MvccHandle, View};
+use crate::framework::Published;
+use crate::mvcc::MvccHandle;
 use crate::peer_transport::PeerStatus;
 use crate::proposer::Proposer;
 

@@ -8,9 +8,8 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use crate::MemberId;
-use crate::disk::{Disk, RealDisk, private_file};
-use crate::framework::Error;
+use castd_storage::disk::{Disk, RealDisk, private_file};
+use castd_storage::{Error, MemberId};
 
 /// Whether a member is quarantined. To survive restarts, the state is stored as an empty file in
 /// the checkpoint directory. The file's name identifies the state.

@@ -3,7 +3,8 @@
 
 use std::fmt;
 
-use crate::{ClusterState, EtcdVersion};
+use castd_storage::EtcdVersion;
+use castd_storage::cluster::ClusterState;
 
 /// An etcd version, `major.minor.patch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,13 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{CompactorMessage, HashRequest, Schedule};
-use crate::MemberId;
-use crate::auth::Caller;
-use crate::cluster::Alarm;
-use crate::framework::{
-    Actor, Context, Error, Inbox, Published, Publisher, ThreadMailbox, Throttle,
-};
-use crate::mvcc::{HashKv, MayWait, MvccMessage, QueryReply, View};
+use crate::framework::{Actor, Context, Inbox, Published, Publisher, ThreadMailbox, Throttle};
+use crate::mvcc::{MvccMessage, QueryReply};
 use crate::proposer::Proposer;
 use crate::quota::Quota;
 use crate::raft_node::RaftStatus;
@@ -20,6 +15,11 @@ use crate::storage_monitor::FailureReporter;
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
+use castd_storage::auth::Caller;
+use castd_storage::block_file::MayWait;
+use castd_storage::cluster::Alarm;
+use castd_storage::mvcc::{HashKv, View};
+use castd_storage::{Error, MemberId};
 use tokio::sync::{Semaphore, oneshot};
 
 /// Number of compactions whose hashes are kept, as in etcd.
@@ -413,8 +413,8 @@ mod tests {
     use super::*;
     use crate::compactor::AutoCompaction;
     use crate::framework::{Clock, Driver, Mailbox, MailboxRegistry, Pool, Runtime, ThreadInbox};
-    use crate::mvcc::{ScrubProgress, Store};
-    use crate::{LogIndex, Term};
+    use castd_storage::mvcc::{ScrubProgress, Store};
+    use castd_storage::{LogIndex, Term};
 
     /// A Compactor with a clock that the test sets. No Mvcc runs, so the messages to Mvcc stay in
     /// its mailbox.

@@ -19,10 +19,9 @@ pub use core::{AutoCompaction, Schedule};
 
 use std::sync::Arc;
 
+use castd_storage::mvcc::View;
 use prometheus::IntCounter;
 use tokio::sync::oneshot;
-
-use crate::mvcc::View;
 
 /// Messages to Compactor. Senders never wait: a message is dropped when the mailbox is full.
 #[derive(Debug)]

@@ -5,17 +5,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 use castd_storage::block_file::ValueCache;
+use castd_storage::checkpoint::{
+    CheckpointJob, CheckpointStore, Reclaim, SledStore, SledStoreOptions, StoreError,
+};
+use castd_storage::disk::RealDisk;
+use castd_storage::etcd::ImportedMember;
+use castd_storage::mvcc::{Store, StoreMeta};
+use castd_storage::wal::{Append, Identity, SnapshotMarker, Wal, WalOptions};
+use castd_storage::{EntryId, LogIndex};
 use raft::eraftpb::HardState;
 
 use super::directories::{DataDir, Log, OpenError, RealDataDir};
-use crate::checkpointer::{
-    CheckpointJob, CheckpointStore, Reclaim, SledStore, SledStoreOptions, StoreError,
-};
-use crate::disk::RealDisk;
-use crate::etcd::ImportedMember;
-use crate::mvcc::{Store, StoreMeta};
-use crate::wal_writer::{Append, Identity, SnapshotMarker, Wal, WalOptions};
-use crate::{EntryId, LogIndex};
 
 /// Imported entries are buffered, and written to the WAL whenever the buffer exceeds this size.
 const GROUP_BYTES: usize = 16 << 20;

@@ -3,14 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use castd_storage::LogIndex;
 use castd_storage::block_file::ValueCache;
+use castd_storage::checkpoint::{CheckpointStore, SledStore, SledStoreOptions, StoreError};
+use castd_storage::damage::WAYS_OUT;
+use castd_storage::disk::{Disk, RealDisk};
+use castd_storage::wal::{self, Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions};
 use raft::eraftpb::{Entry, HardState};
 
-use crate::LogIndex;
-use crate::checkpointer::{CheckpointStore, SledStore, SledStoreOptions, StoreError};
-use crate::damage::WAYS_OUT;
-use crate::disk::{Disk, RealDisk};
-use crate::wal_writer::{self, Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions};
+use crate::wal_writer;
 
 /// Why a member's data cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -92,7 +93,7 @@ impl DataDir for RealDataDir {
     }
 
     fn has_wal(&self) -> Result<bool, WalError> {
-        wal_writer::exists(&self.wal.dir)
+        wal::exists(&self.wal.dir)
     }
 
     fn create_wal(&self, identity: Identity) -> Result<Wal, WalError> {

@@ -1,16 +1,16 @@
 //! `--force-new-cluster`: turns one member into a cluster of its own, when the other members are
 //! lost.
 
+use castd_storage::checkpoint::CheckpointInfo;
+use castd_storage::cluster::{ClusterState, MemberChange, MemberInfo};
+use castd_storage::log_entry::{conf_change, decode_member_change};
+use castd_storage::mvcc::StoreMeta;
+use castd_storage::wal::{Append, Wal};
+use castd_storage::{LogIndex, MemberId};
 use prost::Message;
 use raft::eraftpb::{Entry, EntryType};
 
 use super::directories::{Log, OpenError};
-use crate::checkpointer::CheckpointInfo;
-use crate::cluster::{ClusterState, MemberChange, MemberInfo};
-use crate::log_entry::{conf_change, decode_member_change};
-use crate::mvcc::StoreMeta;
-use crate::wal_writer::{Append, Wal};
-use crate::{LogIndex, MemberId};
 
 /// Makes this member the only voter, by appending membership changes to the log and marking them as
 /// committed. The changes are durable on return, and a second call appends nothing. `initial`

@@ -4,6 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use castd_storage::block_file::{BlockError, ValueCache};
+use castd_storage::checkpoint::{Reclaim, StoreError};
+use castd_storage::cluster::ClusterState;
+use castd_storage::disk::RealDisk;
+use castd_storage::mvcc::{Origin, Store, StoreMeta};
+use castd_storage::snapshot::Export;
+use castd_storage::wal::{Identity, WalOptions};
+use castd_storage::{ClusterId, EntryId, LogIndex, MemberId, Term};
 use raft::eraftpb::{Entry, EntryType, HardState};
 use raft::{GetEntriesContext, Storage};
 
@@ -11,13 +18,6 @@ use super::create::write_checkpoint;
 use super::directories::{OpenError, RealDataDir};
 use super::open::{InitialState, Opened, open};
 use crate::apply_loop::{ApplyCore, Committed, CommittedEntry};
-use crate::checkpointer::{Reclaim, StoreError};
-use crate::cluster::ClusterState;
-use crate::disk::RealDisk;
-use crate::mvcc::{Origin, Store, StoreMeta};
-use crate::snapshot::Export;
-use crate::wal_writer::{Identity, WalOptions};
-use crate::{ClusterId, EntryId, LogIndex, MemberId, Term};
 
 /// Number of entries that are applied in one batch.
 const BATCH_ENTRIES: usize = 1000;

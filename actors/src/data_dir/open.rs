@@ -6,22 +6,21 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use castd_proto::etcdserverpb::internal_raft_request::Op;
-use castd_storage::is_format1_meta;
+use castd_storage::checkpoint::{CheckpointInfo, CheckpointStore, Reclaim, StoreError};
+use castd_storage::cluster::ClusterState;
+use castd_storage::damage::WAYS_OUT;
+use castd_storage::disk::Disk;
+use castd_storage::log_entry::decode_request;
+use castd_storage::mvcc::{LeaseMeta, LogBlock, Origin, Store, StoreMeta};
+use castd_storage::wal::{Identity, Recovered, SnapshotMarker, Wal};
+use castd_storage::{EntryId, LogIndex, MemberId, Term, is_format1_meta};
 use crossbeam_channel::Receiver;
 use raft::eraftpb::{ConfState, Entry, EntryType};
 
 use super::create::{create_log, write_checkpoint};
 use super::directories::{DataDir, Log, OpenError, RealDataDir};
 use super::force_new::force_new_cluster;
-use crate::checkpointer::{CheckpointInfo, CheckpointStore, Reclaim, StoreError};
-use crate::cluster::ClusterState;
-use crate::damage::WAYS_OUT;
-use crate::disk::Disk;
-use crate::log_entry::decode_request;
-use crate::mvcc::{LeaseMeta, LogBlock, Origin, Store, StoreMeta};
 use crate::raft_node::LogStore;
-use crate::wal_writer::{Identity, Recovered, SnapshotMarker, Wal};
-use crate::{EntryId, LogIndex, MemberId, Term};
 
 /// Maximum number of checkpoint blocks that are read from disk but not yet loaded into the store.
 const BLOCKS_AHEAD: usize = 64;

@@ -5,21 +5,24 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use castd_proto::etcdserverpb::PutRequest;
+use castd_storage::auth::Access;
 use castd_storage::block_file::ValueCache;
+use castd_storage::checkpoint::{
+    CheckpointJob, CheckpointStore, Reclaim, SledStore, SledStoreOptions,
+};
+use castd_storage::cluster::{ClusterState, MemberChange, MemberInfo};
+use castd_storage::disk::RealDisk;
+use castd_storage::log_entry::{conf_change, decode_member_change};
+use castd_storage::mvcc::{LeaseMeta, Origin, Store, StoreMeta};
+use castd_storage::wal::{Append, Identity, SnapshotMarker, Wal, WalError, WalOptions};
+use castd_storage::{ClusterId, LogIndex, MemberId, Term};
 use prost::Message;
 use raft::eraftpb::{Entry, EntryType, HardState};
 use raft::{GetEntriesContext, Storage};
 
 use super::directories::{OpenError, RealDataDir};
 use super::open::{InitialState, Opened, open};
-use crate::auth::Access;
-use crate::checkpointer::{CheckpointJob, CheckpointStore, Reclaim, SledStore, SledStoreOptions};
-use crate::cluster::{ClusterState, MemberChange, MemberInfo};
-use crate::disk::RealDisk;
-use crate::log_entry::{conf_change, decode_member_change};
-use crate::mvcc::{LeaseMeta, Origin, Store, StoreMeta};
-use crate::wal_writer::{self, Append, Identity, SnapshotMarker, Wal, WalError, WalOptions};
-use crate::{ClusterId, LogIndex, MemberId, Term};
+use crate::wal_writer;
 
 const OWN: MemberId = MemberId::new(2);
 const IDENTITY: Identity = Identity { cluster_id: ClusterId::new(9), member_id: OWN };

@@ -7,8 +7,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use castd_storage::checkpoint::ReadOnly;
-use castd_storage::wal::{read_on, salvage_on};
+use castd_storage::checkpoint::{CheckpointStore, ReadOnly, SledStore};
+use castd_storage::cluster::ClusterState;
+use castd_storage::damage::WAYS_OUT;
+use castd_storage::disk::RealDisk;
+use castd_storage::mvcc::{Origin, Store, StoreMeta, View};
+use castd_storage::snapshot::Export;
+use castd_storage::wal::{Identity, Recovered, SnapshotMarker, read_on, salvage_on};
+use castd_storage::{EntryId, LogIndex, Term};
 use raft::eraftpb::{Entry, EntryType};
 use tracing::subscriber::NoSubscriber;
 
@@ -16,14 +22,6 @@ use super::directories::OpenError;
 use super::offline::{ReplayError, apply_entries, tool_cache};
 use super::open::{FOUNDING_ENTRY, check_log, last_entry, load_checkpoint};
 use crate::apply_loop::ApplyCore;
-use crate::checkpointer::{CheckpointStore, SledStore};
-use crate::cluster::ClusterState;
-use crate::damage::WAYS_OUT;
-use crate::disk::RealDisk;
-use crate::mvcc::{Origin, Store, StoreMeta, View};
-use crate::snapshot::Export;
-use crate::wal_writer::{Identity, Recovered, SnapshotMarker};
-use crate::{EntryId, LogIndex, Term};
 
 const ATTEMPTS_MAX: u32 = 20;
 

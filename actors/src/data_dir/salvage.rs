@@ -3,16 +3,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use castd_storage::wal::{LogLoss, SalvagedLog, salvage_on};
+use castd_storage::LogIndex;
+use castd_storage::disk::RealDisk;
+use castd_storage::mvcc::{DamagedValues, StoreMeta, View};
+use castd_storage::snapshot::Export;
+use castd_storage::wal::{LogLoss, SalvagedLog, WalError, salvage_on};
 
 use super::directories::OpenError;
 use super::offline::ReplayError;
 use super::read_only::{Checkpoint, MemberFiles, State};
-use crate::LogIndex;
-use crate::disk::RealDisk;
-use crate::mvcc::{DamagedValues, StoreMeta, View};
-use crate::snapshot::Export;
-use crate::wal_writer::WalError;
 
 /// A state that was read from damaged files.
 #[derive(Debug)]

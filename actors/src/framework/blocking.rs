@@ -1,10 +1,9 @@
 //! Moves disk I/O to another thread, so that an actor does not block the actors that share its
 //! thread.
 
+use castd_storage::Error;
 use castd_storage::block_file::MayWait;
 use tokio::runtime::Handle;
-
-use super::Error;
 
 /// Runs `work` on tokio's blocking thread pool, and passes it [`MayWait`], the permission to wait
 /// for the disk. The simulator has no tokio runtime, so there `work` runs on the calling thread.

@@ -14,13 +14,12 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use castd_storage::Error;
 use crossbeam_channel as crossbeam;
 use futures_util::Stream;
 use futures_util::task::AtomicWaker;
 use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot};
-
-use super::Error;
 
 /// Maximum number of messages in one batch.
 pub(super) const BATCH_MAX: usize = 512;

@@ -80,10 +80,6 @@ mod supervise;
 mod throttle;
 mod ticks;
 
-#[cfg(feature = "fault-injection")]
-pub use castd_storage::inject_fault;
-pub use castd_storage::{Code, Error, InjectedFault, is_injected};
-
 pub use arbiter::Arbiters;
 pub use blocking::run_blocking;
 pub use clock::Clock;

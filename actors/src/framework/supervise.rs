@@ -8,7 +8,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use crate::failure::Failure;
+use castd_storage::failure::Failure;
 
 /// A handler for the failure of an actor. Its arguments are the actor's name and the reason. It
 /// must not return.

@@ -6,20 +6,18 @@ use std::time::Duration;
 use castd_proto::castdpb::{Question, answer, question};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest};
+use castd_storage::mvcc::LeaseChange;
+use castd_storage::{Error, InjectedFault, LogIndex, MemberId, Term, is_injected};
 use futures_util::future::join_all;
 
 use super::holders::Holders;
 use super::keep_alives::{Action, Arrival, Effects, KeepAliveQueue, Role};
 use super::replies::{FollowerBatches, KeepAliveReply, Receiver};
 use super::{LeaseCore, LeaseMessage, LeaseMetrics};
-use crate::framework::{
-    Actor, Context, Error, Inbox, InjectedFault, Mailbox, Published, is_injected,
-};
-use crate::mvcc::LeaseChange;
+use crate::framework::{Actor, Context, Inbox, Mailbox, Published};
 use crate::peer_transport::{PeerMessage, PeerStatus};
 use crate::proposer::Proposer;
 use crate::raft_node::{RaftMessage, RaftStatus, ReadReply};
-use crate::{LogIndex, MemberId, Term};
 
 /// The interval at which the leader looks for expired leases.
 pub const TICK: Duration = Duration::from_millis(100);

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::task::Waker;
 
+use castd_storage::mvcc::LeaseMeta;
 use prometheus::Registry;
 use tokio::sync::oneshot;
 
 use super::*;
 use crate::framework::{Clock, Driver, MailboxRegistry, Pool, Publisher, Runtime};
 use crate::lease_manager::{KeepAliveSettings, LeaseSettings};
-use crate::mvcc::LeaseMeta;
 
 /// Creates the LeaseManager of a follower. It has `leases` leases, each with a TTL of ten seconds.
 fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseMessage>) {

@@ -14,13 +14,12 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Unbounded};
 
 use castd_proto::etcdserverpb::LeaseCheckpoint;
+use castd_storage::mvcc::{LeaseChange, LeaseMeta};
+use castd_storage::{InjectedFault, Term, is_injected};
 
 use super::Remaining;
 use super::clock::LeaseClock;
 use super::schedule::{Garbage, Lease, LeaseDeadline, Schedule, millis};
-use crate::Term;
-use crate::framework::{InjectedFault, is_injected};
-use crate::mvcc::{LeaseChange, LeaseMeta};
 
 /// Maximum number of expired leases that are revoked in one batch while the cluster has no other
 /// writes.

@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castd_proto::castdpb::{answer, question};
+use castd_storage::auth::Access;
+use castd_storage::mvcc::View;
+use castd_storage::{Error, MemberId};
 use futures_util::FutureExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{LEASES_PER_PAGE, LeaseDeadline, LeaseMessage};
-use crate::MemberId;
-use crate::auth::Access;
-use crate::framework::{Error, Mailbox, Published};
-use crate::mvcc::{MvccHandle, MvccMessage, View};
+use crate::framework::{Mailbox, Published};
+use crate::mvcc::{MvccHandle, MvccMessage};
 use crate::peer_transport::{PeerMessage, PeerStatus, ask_peer};
 use crate::proposer::Proposer;
 use crate::raft_node::RaftStatus;

@@ -24,9 +24,9 @@
 use std::collections::BTreeMap;
 use std::mem;
 
+use castd_storage::{Error, InjectedFault, MemberId, Term, is_injected};
+
 use super::core::{KeepAliveOutcome, LeaseCore};
-use crate::framework::{Error, InjectedFault, is_injected};
-use crate::{MemberId, Term};
 
 /// Limits of the queue.
 #[derive(Clone, Copy, Debug)]

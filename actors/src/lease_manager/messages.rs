@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use castd_storage::mvcc::{LeaseChange, LeaseMeta};
+use castd_storage::{Error, Term};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::LeaseDeadline;
-use crate::Term;
-use crate::framework::Error;
-use crate::mvcc::{LeaseChange, LeaseMeta};
 
 /// A message to LeaseManager.
 #[derive(Debug)]

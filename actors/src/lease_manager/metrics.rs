@@ -1,8 +1,7 @@
 //! LeaseManager's metrics. They have the same names as in etcd.
 
+use castd_storage::mvcc::LeaseChange;
 use prometheus::{Histogram, HistogramOpts, IntCounter, Registry, exponential_buckets};
-
-use crate::mvcc::LeaseChange;
 
 /// LeaseManager's metrics.
 #[derive(Clone, Debug)]

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use castd_storage::Error;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::keep_alives::STILL_WAITING;
-use crate::framework::Error;
 
 /// The receiver of the answer to one keep-alive.
 #[derive(Debug)]

@@ -5,7 +5,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castd_proto::etcdserverpb::TxnRequest;
+use castd_storage::auth::Access;
+use castd_storage::block_file::BlockError;
+use castd_storage::checkpoint::CheckpointWritten;
+use castd_storage::damage::Damage;
+use castd_storage::mvcc::{
+    Allowance, Applied, DeferredPairs, DeferredRanges, LeaseChange, OperationKind, OperationName,
+    Origin, Outcome, ScrubProgress, Store, View,
+};
 use castd_storage::pacer::Hurry;
+use castd_storage::snapshot::Export;
+use castd_storage::wal::Identity;
+use castd_storage::{Error, InjectedFault, LogIndex, Term, is_injected};
 use tokio::sync::oneshot;
 
 use super::backpressure::{Backpressure, Hold};
@@ -13,29 +24,20 @@ use super::checkpoint_schedule::CheckpointSchedule;
 use super::defragmentation::Defragmentation;
 use super::reply::ReplyBatch;
 use super::{
-    Allowance, Applied, ApplyBatch, CheckpointPolicy, DeferredPairs, DeferredRanges, EventBatch,
-    LeaseChange, MvccMessage, MvccMetrics, Operation, OperationKind, OperationName, Origin,
-    Outcome, QueryReply, Reply, ScrubProgress, Store, View,
+    ApplyBatch, CheckpointPolicy, EventBatch, MvccMessage, MvccMetrics, Operation, QueryReply,
+    Reply,
 };
 use crate::actor_system::Budgets;
 use crate::apply_loop::Install;
-use crate::auth::Access;
-use crate::block_file::BlockError;
-use crate::checkpointer::{CheckpointWritten, CheckpointerHandle};
+use crate::checkpointer::CheckpointerHandle;
 use crate::compactor::{CompactorMessage, HashRequest};
-use crate::damage::Damage;
-use crate::framework::{
-    Actor, Context, Error, InjectedFault, Mailbox, Published, Publisher, ThreadInbox, is_injected,
-};
+use crate::framework::{Actor, Context, Mailbox, Published, Publisher, ThreadInbox};
 use crate::lease_manager::LeaseMessage;
 use crate::quota::{LEASE_COST_BYTES, Quota, put_cost_bytes, txn_cost_bytes};
 use crate::raft_node::RaftCompletion;
-use crate::snapshot::Export;
 use crate::storage_monitor::FailureReporter;
 use crate::summary::{Detail, Summary};
-use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;
-use crate::{LogIndex, Term};
 
 /// Maximum size of the key-value pairs that Mvcc copies into one reply. Further pairs are
 /// *deferred*: the reply carries a view of the store, from which the network service reads them.

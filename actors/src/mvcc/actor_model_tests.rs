@@ -6,17 +6,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 use castd_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
-use castd_storage::block_file::ValueCache;
+use castd_storage::auth::Access;
+use castd_storage::block_file::{MayWait, ValueCache};
+use castd_storage::checkpoint::{CheckpointStore, SledStore, SledStoreOptions};
+use castd_storage::cluster::ClusterState;
+use castd_storage::disk::RealDisk;
+use castd_storage::mvcc::{OperationKind, Store, StoreMeta, View};
+use castd_storage::{EntryId, LogIndex};
 use proptest::prelude::*;
 
 use super::actor_tests::{TERM, TestActor, next, snapshot_of};
 use super::*;
-use crate::auth::Access;
-use crate::checkpointer::{CheckpointStore, SledStore, SledStoreOptions};
-use crate::cluster::ClusterState;
-use crate::disk::RealDisk;
 use crate::raft_node::RaftCompletion;
-use crate::{EntryId, LogIndex};
 
 #[derive(Clone, Copy, Debug)]
 enum Op {

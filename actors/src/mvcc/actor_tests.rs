@@ -6,6 +6,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::{CompactionRequest, LeaseGrantRequest, PutRequest};
+use castd_storage::auth::Access;
+use castd_storage::checkpoint::{
+    CheckpointInfo, CheckpointJob, CheckpointStore, CheckpointWritten, LoadVisitor, StoreError,
+};
+use castd_storage::cluster::ClusterState;
+use castd_storage::mvcc::{
+    LeaseMeta, OperationKind, OperationName, Origin, Store, StoreMeta, View,
+};
+use castd_storage::snapshot::{Export, ReceivedSnapshot, SnapshotReceiver};
+use castd_storage::wal::Identity;
+use castd_storage::{ClusterId, EntryId, LogIndex, MemberId, Term};
 use crossbeam_channel::{Receiver, Sender, bounded};
 use futures_util::{FutureExt, StreamExt};
 use prometheus::Registry;
@@ -14,23 +25,15 @@ use tokio::sync::Semaphore;
 use super::*;
 use crate::actor_system::Budgets;
 use crate::apply_loop::Install;
-use crate::auth::Access;
-use crate::checkpointer::{
-    CheckpointEvents, CheckpointInfo, CheckpointJob, CheckpointMetrics, CheckpointStore,
-    CheckpointWritten, Checkpointer, LoadVisitor, StoreError, checkpoint_writer,
-};
-use crate::cluster::ClusterState;
+use crate::checkpointer::{CheckpointEvents, CheckpointMetrics, Checkpointer, checkpoint_writer};
 use crate::compactor::CompactorMessage;
 use crate::framework::{Inbox, MailboxRegistry, Published, Publisher, Runtime, ThreadMailbox};
 use crate::lease_manager::LeaseMessage;
 use crate::mvcc::QueryReply;
 use crate::quota::Quota;
 use crate::raft_node::RaftCompletion;
-use crate::snapshot::{Export, ReceivedSnapshot, SnapshotReceiver};
 use crate::storage_monitor::FailureReporter;
-use crate::wal_writer::Identity;
 use crate::watch_hub::HubMessage;
-use crate::{ClusterId, EntryId, LogIndex, MemberId, Term};
 
 const IDENTITY: Identity = Identity { cluster_id: ClusterId::new(9), member_id: MemberId::new(2) };
 /// The term of all entries that the tests apply.

@@ -8,14 +8,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use castd_storage::checkpoint::{CheckpointJob, CheckpointWritten, Reclaim};
+use castd_storage::mvcc::{Origin, Store, StoreMeta, View};
+use castd_storage::wal::Identity;
+use castd_storage::{InjectedFault, LogIndex, is_injected};
 use prometheus::IntGauge;
 
-use super::{Origin, Store, StoreMeta, View};
-use crate::LogIndex;
-use crate::checkpointer::{CheckpointJob, CheckpointWritten, CheckpointerHandle, Reclaim};
-use crate::framework::{InjectedFault, Mailbox, SendError, is_injected};
+use crate::checkpointer::CheckpointerHandle;
+use crate::framework::{Mailbox, SendError};
 use crate::raft_node::RaftCompletion;
-use crate::wal_writer::Identity;
 
 /// A checkpoint is also due when the entries since the last checkpoint took this long to apply,
 /// because replaying them after a restart would take as long.

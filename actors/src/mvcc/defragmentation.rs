@@ -3,9 +3,10 @@
 
 use std::time::Instant;
 
+use castd_storage::LogIndex;
+
 use super::QueryReply;
 use super::metrics::DefragMetrics;
-use crate::LogIndex;
 
 #[derive(Clone, Copy, Debug)]
 enum Stage {

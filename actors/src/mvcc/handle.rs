@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
+use castd_storage::Error;
+use castd_storage::mvcc::LeaseKeys;
+use castd_storage::snapshot::Export;
 use tokio::sync::Semaphore;
 
-use super::{LeaseKeys, MvccMessage, QueryReply};
-use crate::framework::{Error, ThreadMailbox};
-use crate::snapshot::Export;
+use super::{MvccMessage, QueryReply};
+use crate::framework::ThreadMailbox;
 
 /// Sends queries to Mvcc. Cheap to clone.
 #[derive(Clone, Debug)]

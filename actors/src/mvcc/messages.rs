@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
+use castd_storage::auth::Access;
+use castd_storage::checkpoint::CheckpointWritten;
+use castd_storage::cluster::ClusterState;
+use castd_storage::mvcc::{LeaseKeys, OperationKind, OperationName, Record, ScrubProgress, View};
+use castd_storage::snapshot::Export;
+use castd_storage::{Error, LogIndex, Term};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::{LeaseKeys, OperationKind, OperationName, Record, Reply, ScrubProgress, View};
+use super::Reply;
 use crate::apply_loop::Install;
-use crate::auth::Access;
-use crate::checkpointer::CheckpointWritten;
-use crate::cluster::ClusterState;
-use crate::framework::Error;
-use crate::snapshot::Export;
 use crate::watch_hub::EventBlock;
-use crate::{LogIndex, Term};
 
 /// A message to Mvcc.
 #[derive(Debug)]

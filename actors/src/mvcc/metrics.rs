@@ -2,14 +2,13 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use castd_storage::Error;
+use castd_storage::mvcc::{OperationName, Writes};
 use prometheus::core::Collector;
 use prometheus::local::LocalHistogram;
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntGauge, Registry, exponential_buckets,
 };
-
-use super::{OperationName, Writes};
-use crate::framework::Error;
 
 /// The metrics of Mvcc.
 #[derive(Debug)]

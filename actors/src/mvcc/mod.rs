@@ -23,23 +23,12 @@ mod messages;
 mod metrics;
 pub mod quota;
 mod reply;
-pub mod snapshot;
 pub mod summary;
 
 #[cfg(test)]
 mod actor_model_tests;
 #[cfg(test)]
 mod actor_tests;
-
-pub use castd_storage::block_file::{MayWait, NoWait, NotInMemory, WaitPolicy};
-pub use castd_storage::mvcc::{
-    Allowance, Applied, ApplyError, BLOCK_BYTES, DamagedValues, DbSizes, DeferredPairs,
-    DeferredRanges, EventFilter, HashKv, KeyBudget, KeyMemory, LEASE_TTL_MAX_S, LeaseChange,
-    LeaseKeys, LeaseMeta, LogBlock, MessagePlan, OperationKind, OperationName, Origin, Outcome,
-    PIECE_BYTES, Piece, PieceLimits, Position, RangeSummary, ReadError, Record, RecordSize,
-    ScrubProgress, Store, StoreMeta, View, Writes,
-};
-pub use castd_storage::{KeyRange, Revision};
 
 pub use actor::{Mvcc, MvccEdges, MvccSettings};
 pub use checkpoint_schedule::CheckpointPolicy;

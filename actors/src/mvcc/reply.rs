@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
+use castd_storage::Error;
+use castd_storage::mvcc::Applied;
 use tokio::sync::oneshot;
 
-use super::Applied;
-use crate::framework::{Error, Mailbox, Permit};
+use crate::framework::{Mailbox, Permit};
 
 /// The reply channel for an operation's outcome. It also holds the request's [`Permit`], so that
 /// the request counts against the memory limit until it is answered.

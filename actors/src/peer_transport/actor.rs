@@ -8,6 +8,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castd_proto::castdpb::{Question, question};
+use castd_storage::cluster::ClusterState;
+use castd_storage::mixed::Program;
+use castd_storage::mvcc::{KeyBudget, View};
+use castd_storage::{ClusterId, MemberId, Term};
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{oneshot, watch};
 use tonic::service::Routes;
@@ -26,14 +30,10 @@ use super::snapshot::lane::{OutgoingSnapshot, SnapshotSource};
 use super::snapshot::pace::{PaceRequest, SnapshotPace};
 use super::unknown_peers::UnknownPeers;
 use super::wire::{CallMetadata, Refusal};
-use crate::cluster::ClusterState;
 use crate::framework::{
     Actor, Context, Inbox, Mailbox, MailboxRegistry, Published, Publisher, Throttle, timer_now,
 };
-use crate::mixed::Program;
-use crate::mvcc::{KeyBudget, View};
 use crate::raft_node::RaftInbound;
-use crate::{ClusterId, MemberId, Term};
 
 /// How often failed links are restarted, and unneeded links are stopped.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,17 +1,17 @@
 //! Tests of when PeerTransport creates and removes a peer's link and metrics.
 
+use castd_storage::cluster::MemberInfo;
+use castd_storage::damage::Damage;
+use castd_storage::mvcc::Store;
+use castd_storage::snapshot::Export;
+use castd_storage::wal::Identity;
+use castd_storage::{Error, LogIndex};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use prometheus::Registry;
 
 use super::*;
-use crate::LogIndex;
-use crate::cluster::MemberInfo;
-use crate::damage::Damage;
-use crate::framework::{Error, MailboxRegistry};
-use crate::mvcc::Store;
-use crate::snapshot::Export;
-use crate::wal_writer::Identity;
+use crate::framework::MailboxRegistry;
 
 struct NoSnapshots;
 

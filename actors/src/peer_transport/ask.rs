@@ -2,12 +2,12 @@
 //! questions, and defines their errors.
 
 use castd_proto::castdpb::{Answer, Question, question};
+use castd_storage::auth::Secret;
+use castd_storage::{Error, MemberId};
 
 use super::PeerMessage;
 use super::connect::error::LinkError;
-use crate::MemberId;
-use crate::auth::Secret;
-use crate::framework::{Error, Mailbox};
+use crate::framework::Mailbox;
 
 /// Sends a request (`question`) to the member `to` through PeerTransport, and waits for the answer.
 /// `token` is the client's auth token, if the request is made on behalf of a client.

@@ -6,19 +6,18 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use castd_proto::castdpb::{Answer, Question};
+use castd_storage::auth::Secret;
+use castd_storage::cluster::ClusterState;
+use castd_storage::etcd::StreamKind;
+use castd_storage::mixed::Program;
+use castd_storage::mvcc::KeyBudget;
+use castd_storage::{ClusterId, Error, MemberId, Term};
 use raft::eraftpb::Message;
 use tokio::sync::{mpsc, oneshot};
 
 use super::connect::dialer::Socket;
 use super::link::queue::Lane;
 use super::wire::Refusal;
-use crate::auth::Secret;
-use crate::cluster::ClusterState;
-use crate::etcd::StreamKind;
-use crate::framework::Error;
-use crate::mixed::Program;
-use crate::mvcc::KeyBudget;
-use crate::{ClusterId, MemberId, Term};
 
 /// Messages to PeerTransport.
 #[derive(Debug)]
@@ -254,7 +253,7 @@ impl PeerStatus {
     }
 
     /// The oldest version of etcd among the peers, if any of them runs etcd.
-    pub fn oldest_etcd(&self) -> Option<crate::EtcdVersion> {
+    pub fn oldest_etcd(&self) -> Option<castd_storage::EtcdVersion> {
         self.programs.values().filter_map(|program| program.etcd_version()).min()
     }
 }

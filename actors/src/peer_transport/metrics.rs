@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use castd_storage::MemberId;
 use prometheus::core::Collector;
 use prometheus::{
     Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
@@ -15,7 +16,6 @@ use prometheus::{
 };
 
 use super::link::directions::Blocked;
-use crate::MemberId;
 use crate::framework::Published;
 
 /// The metric label for all unknown callers, which are the callers to which this member has no

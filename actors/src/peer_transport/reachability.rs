@@ -12,15 +12,15 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use castd_storage::mixed::Program;
+use castd_storage::mvcc::KeyBudget;
+use castd_storage::{MemberId, Term};
 use raft::eraftpb::{Message, MessageType};
 
 use super::link::directions::{Blocked, Dialling, Directions};
 use super::link::lane_states::{LaneStates, LastStall};
 use super::link::queue::Lane;
 use super::messages::{PeerStatus, Protocol};
-use crate::mixed::Program;
-use crate::mvcc::KeyBudget;
-use crate::{MemberId, Term};
 
 /// The reason that is logged when a peer becomes inactive because entries do not reach it, although
 /// heartbeats would.

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use castd_proto::castdpb::{Answer, answer};
 use castd_storage::block_file::BlockFiles;
+use castd_storage::wal::Identity;
+use castd_storage::{EtcdVersion, LogIndex};
 
 use super::connect::dialer::{Dialer, HttpConnection, Timeouts};
 use crate::actor_system::Budgets;
 use crate::framework::request_timeout;
 use crate::framework::{Pool, Published};
-use crate::wal_writer::Identity;
-use crate::{EtcdVersion, LogIndex};
 
 /// Maximum size of a message between members; the same limit as in etcd. The limit must leave room
 /// for the largest entry that any member accepts from its clients, plus the other fields of the
 /// raft message that carries the entry.
-pub(super) const FRAME_BYTES_MAX: usize = crate::etcd::MESSAGE_BYTES_MAX as usize;
+pub(super) const FRAME_BYTES_MAX: usize = castd_storage::etcd::MESSAGE_BYTES_MAX as usize;
 
 /// etcd closes a connection to a peer after this time without progress.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);

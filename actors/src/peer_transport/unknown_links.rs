@@ -4,8 +4,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use castd_storage::MemberId;
+
 use super::actor::PeerTransport;
-use crate::MemberId;
 
 impl PeerTransport {
     /// Starts a link to a caller that is not in this member's list of members. The list may be

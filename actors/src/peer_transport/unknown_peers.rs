@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use crate::MemberId;
+use castd_storage::MemberId;
 
 /// Maximum number of unknown peers to which this member keeps a link at the same time.
 const LINKED_MAX: usize = 16;

@@ -3,6 +3,10 @@
 
 use castd_proto::castdpb::answer;
 use castd_proto::castdpb::{Answer, Question};
+use castd_storage::cluster::ClusterState;
+use castd_storage::mvcc::KeyBudget;
+use castd_storage::wal::Identity;
+use castd_storage::{ClusterId, Error, MemberId};
 use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use raft::eraftpb::Message;
@@ -13,12 +17,7 @@ use super::ask::AskError;
 use super::link::queue::Lane;
 use super::settings::PeerSettings;
 use crate::actor_system::Budgets;
-use crate::cluster::ClusterState;
-use crate::framework::Error;
 use crate::framework::Published;
-use crate::mvcc::KeyBudget;
-use crate::wal_writer::Identity;
-use crate::{ClusterId, MemberId};
 
 const CLUSTER_ID: &str = "castd-cluster-id";
 const FROM: &str = "castd-from";

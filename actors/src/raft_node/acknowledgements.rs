@@ -4,12 +4,12 @@
 //! message. If the first acknowledgement was really lost, the leader repeats the append after a
 //! heartbeat. The repeated append commits nothing, and so gets a response.
 
+use castd_storage::{EntryId, LogIndex, Term};
 use raft::RawNode;
 use raft::eraftpb::{Message, MessageType};
 
 use super::internals;
 use super::log_store::LogStore;
-use crate::{EntryId, LogIndex, Term};
 
 #[derive(Debug, Default)]
 pub(super) struct Acknowledgements {

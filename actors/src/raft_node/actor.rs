@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use castd_storage::snapshot::ReceivedSnapshot;
+
 use super::core::RaftCore;
 use super::effects::{AcceptedSnapshot, Effects};
 use super::messages::{RaftCompletion, RaftInbound, RaftMessage};
@@ -16,7 +18,6 @@ use crate::framework::{
     Actor, Context, FatalReport, Inbox, Mailbox, Published, Publisher, SendError,
 };
 use crate::peer_transport::{PeerMessage, PeerStatus};
-use crate::snapshot::ReceivedSnapshot;
 use crate::wal_writer::{WalHandle, WalMessage};
 
 /// RaftNode's connections to the rest of the member: the mailboxes of other actors, and shared
@@ -141,8 +142,8 @@ impl RaftNode {
 
     /// Index and term of every entry of the log that is not compacted.
     #[cfg(feature = "sim")]
-    pub fn log_terms(&self) -> Vec<crate::EntryId> {
-        use crate::{EntryId, LogIndex, Term};
+    pub fn log_terms(&self) -> Vec<castd_storage::EntryId> {
+        use castd_storage::{EntryId, LogIndex, Term};
 
         let log = &self.core.node.raft.raft_log;
         let mut ids = Vec::new();

@@ -2,9 +2,8 @@
 
 use std::collections::HashMap;
 
+use castd_storage::{LogIndex, MemberId, Term};
 use raft::eraftpb::{Message, MessageType};
-
-use crate::{LogIndex, MemberId, Term};
 
 /// The term and the log index that a message reports to its receiver.
 #[derive(Clone, Copy, Debug)]

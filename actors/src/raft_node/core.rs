@@ -3,6 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use castd_storage::snapshot::ReceivedSnapshot;
+use castd_storage::wal::Append;
+use castd_storage::{EntryId, Error, InjectedFault, LogIndex, MemberId, Term, is_injected};
 use prost::Message as _;
 use raft::eraftpb::{ConfChange, Entry, EntryType, HardState, Message, MessageType, Snapshot};
 use raft::{Config, RawNode, StateRole, Storage};
@@ -39,11 +42,7 @@ use super::typed::TypedRaft;
 use super::validation::{self, Verdict};
 use super::voters::is_only_voter;
 use crate::apply_loop::{Committed, CommittedEntry};
-use crate::framework::{Error, InjectedFault, is_injected};
 use crate::mvcc::Reply;
-use crate::snapshot::ReceivedSnapshot;
-use crate::wal_writer::Append;
-use crate::{EntryId, LogIndex, MemberId, Term};
 
 /// A raft-rs node, together with castd's logic for elections, proposals, reads and snapshots. `S`
 /// is the type of the state machine's data in a received snapshot.

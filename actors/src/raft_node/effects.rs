@@ -1,12 +1,12 @@
 //! Output of RaftCore, which RaftNode sends to the other actors.
 
+use castd_storage::snapshot::ReceivedSnapshot;
+use castd_storage::wal::{Append, SnapshotMarker};
+use castd_storage::{LogIndex, Term};
 use raft::eraftpb::Message;
 
 use super::status::RaftStatus;
 use crate::apply_loop::Committed;
-use crate::snapshot::ReceivedSnapshot;
-use crate::wal_writer::{Append, SnapshotMarker};
-use crate::{LogIndex, Term};
 
 /// What RaftNode has to do after a step of RaftCore. `S` is the type of the state machine's data in
 /// a received snapshot.

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use castd_storage::{Error, MemberId};
 use raft::eraftpb::Message;
 use raft::{Raft, RawNode, StateRole};
 use rand::rngs::StdRng;
@@ -17,8 +18,6 @@ use super::settings::RaftSettings;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
 use super::voters::{is_only_voter, rank, voters};
-use crate::MemberId;
-use crate::framework::Error;
 
 /// Number of election timeouts without a message from the leader, after which a read replica
 /// reports that it has no leader. A read replica is a learner that serves clients. If the leader

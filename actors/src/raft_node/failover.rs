@@ -15,6 +15,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use castd_storage::{MemberId, Term};
 use raft::eraftpb::Message;
 use raft::{Raft, RawNode, StateRole};
 
@@ -24,7 +25,6 @@ use super::log_store::LogStore;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
 use super::voters::{rank, voters};
-use crate::{MemberId, Term};
 
 /// The interval between the campaigns of successive followers. One tick would be too short, because
 /// a follower's next tick may be due immediately.

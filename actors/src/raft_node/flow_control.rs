@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use castd_storage::{LogIndex, MemberId};
 use prost::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Progress, ProgressState, Raft, RawNode, StateRole};
@@ -13,7 +14,6 @@ use super::log_store::LogStore;
 use super::settings::{RaftBudgets, RaftSettings};
 use super::tick::Tick;
 use super::typed::TypedRaft;
-use crate::{LogIndex, MemberId};
 
 /// Maximum number of appends that were sent to WalWriter and are not durable yet.
 pub(crate) const APPEND_WINDOW: usize = 64;

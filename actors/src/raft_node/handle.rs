@@ -6,17 +6,16 @@
 use std::time::{Duration, Instant};
 
 use castd_proto::castdpb::{answer, question};
+use castd_storage::auth::Secret;
+use castd_storage::cluster::{MemberChange, MemberInfo, quorum};
+use castd_storage::mvcc::View;
+use castd_storage::{Error, LogIndex, MemberId, mixed};
 use tokio::time::timeout;
 
 use super::{PromotionMetrics, RaftMessage, RaftStatus};
-use crate::auth::Secret;
-use crate::cluster::{MemberChange, MemberInfo, quorum};
-use crate::framework::{Error, Mailbox, Published};
-use crate::mixed;
-use crate::mvcc::View;
+use crate::framework::{Mailbox, Published};
 use crate::peer_transport::{PeerMessage, PeerStatus, ask_peer};
 use crate::proposer::Proposer;
-use crate::{LogIndex, MemberId};
 
 /// A peer counts as healthy once it has been connected for this long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
@@ -96,7 +95,7 @@ impl RaftHandle<'_> {
     /// Replicates and applies a membership change without the checks of [`MembershipRules`].
     ///
     /// # Errors
-    /// When the proposal fails, or when [`ClusterState::change`](crate::ClusterState::change)
+    /// When the proposal fails, or when [`ClusterState::change`](castd_storage::cluster::ClusterState::change)
     /// rejects the change.
     pub async fn change_members(&self, change: &MemberChange) -> Result<(), Error> {
         self.proposer.change_members(change).await.map(|_| ())

@@ -4,12 +4,12 @@
 //! function states what it assumes about raft-rs, and a test checks that assumption. Read this file
 //! before updating raft-rs.
 
+use castd_storage::MemberId;
 use raft::eraftpb::Message;
 use raft::{INVALID_ID, ProgressState, Raft, RawNode, ReadOnlyOption, ReadState, StateRole};
 
 use super::log_store::LogStore;
 use super::tick::Ticks;
-use crate::MemberId;
 
 type Node = RawNode<LogStore>;
 

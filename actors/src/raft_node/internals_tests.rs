@@ -1,12 +1,12 @@
 //! Checks the assumptions that `internals` makes about raft-rs, using raft-rs without RaftCore. The
 //! tested node is member 1, one of three voters.
 
+use castd_storage::EntryId;
 use raft::eraftpb::MessageType::{self, *};
 use raft::eraftpb::{ConfState, HardState};
 use raft::{Config, StateRole};
 
 use super::*;
-use crate::EntryId;
 use crate::raft_node::logger::logger;
 
 fn message(kind: MessageType, from: u64, term: u64) -> Message {

@@ -8,9 +8,8 @@
 
 use std::collections::VecDeque;
 
+use castd_storage::{LogIndex, MemberId, Term};
 use raft::eraftpb::{HardState, Message, MessageType};
-
-use crate::{LogIndex, MemberId, Term};
 
 /// The state that must be on disk before a message may acknowledge entries or cast a vote.
 #[derive(Clone, Copy, Debug)]

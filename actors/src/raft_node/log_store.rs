@@ -2,10 +2,9 @@
 
 use std::collections::VecDeque;
 
+use castd_storage::{EntryId, LogIndex, Term};
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
-
-use crate::{EntryId, LogIndex, Term};
 
 /// The raft log in memory: the entries that are not compacted yet. Also holds the initial hard
 /// state and configuration for raft. Nothing here is written to disk; the WAL provides durability.

@@ -4,6 +4,7 @@
 
 use std::collections::VecDeque;
 
+use castd_storage::{InjectedFault, LogIndex, MemberId, is_injected};
 use prost::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType};
 use raft::{Raft, RawNode, StateRole};
@@ -11,8 +12,6 @@ use raft::{Raft, RawNode, StateRole};
 use super::log_store::LogStore;
 use super::typed::TypedRaft;
 use super::voters::voters;
-use crate::framework::{InjectedFault, is_injected};
-use crate::{LogIndex, MemberId};
 
 pub(super) fn is_membership_change(entry: &Entry) -> bool {
     entry.entry_type() != EntryType::EntryNormal

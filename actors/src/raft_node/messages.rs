@@ -1,13 +1,12 @@
 //! Messages that RaftNode receives.
 
 use bytes::Bytes;
+use castd_storage::snapshot::ReceivedSnapshot;
+use castd_storage::{Error, LogIndex, MemberId, Term};
 use raft::eraftpb::{ConfChange, Message};
 use tokio::sync::oneshot;
 
-use crate::framework::Error;
 use crate::mvcc::Reply;
-use crate::snapshot::ReceivedSnapshot;
-use crate::{LogIndex, MemberId, Term};
 
 /// A request from one of this member's gRPC services or from another actor.
 #[derive(Debug)]

@@ -1,8 +1,7 @@
 //! Metrics for the promotion of learners to voters.
 
+use castd_storage::Error;
 use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
-
-use crate::framework::Error;
 
 /// Counts successful and failed promotions of learners. The metrics have the same names as in etcd.
 #[derive(Clone, Debug)]

@@ -18,6 +18,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use castd_proto::etcdserverpb::internal_raft_request::Op;
+use castd_storage::log_entry::{decode_request, proposal_id};
+use castd_storage::{Error, InjectedFault, LogIndex, MemberId, Term, is_injected};
 use foldhash::HashMap;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{Raft, RawNode, StateRole};
@@ -28,10 +30,7 @@ use super::revocations::Revocations;
 use super::settings::RaftSettings;
 use super::tick::Tick;
 use super::typed::TypedRaft;
-use crate::framework::{Error, InjectedFault, is_injected};
-use crate::log_entry::{decode_request, proposal_id};
 use crate::mvcc::Reply;
-use crate::{LogIndex, MemberId, Term};
 
 /// Approximate size of a log entry in bytes, not counting its data.
 const ENTRY_OVERHEAD_BYTES: usize = 48;

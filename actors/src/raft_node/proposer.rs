@@ -6,16 +6,17 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use bytes::Bytes;
 use castd_proto::etcdserverpb::RequestHeader;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
+use castd_storage::auth::Caller;
+use castd_storage::cluster::MemberChange;
+use castd_storage::log_entry::{conf_change, encode_request};
+use castd_storage::mvcc::Applied;
+use castd_storage::{Error, MemberId, Term};
 use prost::Message;
 use tokio::sync::oneshot;
 
-use crate::auth::Caller;
-use crate::cluster::MemberChange;
-use crate::framework::{Error, Mailbox, Permit, Pool, Share};
-use crate::log_entry::{conf_change, encode_request};
-use crate::mvcc::{Applied, CommitNotice, Reply, ReplySender, Withdrawal};
+use crate::framework::{Mailbox, Permit, Pool, Share};
+use crate::mvcc::{CommitNotice, Reply, ReplySender, Withdrawal};
 use crate::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
-use crate::{MemberId, Term};
 
 /// Notifies a waiting read once this member has applied the log up to the read index.
 pub(crate) type ReadWaiter = oneshot::Sender<Result<(), Error>>;

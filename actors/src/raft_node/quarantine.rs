@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 
+use castd_storage::MemberId;
 use raft::{RawNode, StateRole};
 
 use super::elections::successors;
@@ -16,7 +17,6 @@ use super::log_store::LogStore;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
 use super::validation::has_live_leader;
-use crate::MemberId;
 
 /// Number of election timeouts between attempts to transfer the leadership. An attempt takes up to
 /// one election timeout, and raft accepts no proposals during that time.

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use castd_storage::{Error, InjectedFault, LogIndex, MemberId, Term, is_injected};
 use raft::RawNode;
 use raft::eraftpb::Message;
 
@@ -18,8 +19,6 @@ use super::messages::ReadReply;
 use super::settings::RaftSettings;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
-use crate::framework::{Error, InjectedFault, is_injected};
-use crate::{LogIndex, MemberId, Term};
 
 /// The interval between two read index requests while earlier requests are unanswered.
 ///

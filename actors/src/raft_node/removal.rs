@@ -8,12 +8,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use castd_storage::{LogIndex, MemberId, Term};
 use raft::Raft;
 use raft::eraftpb::{Message, MessageType};
 
 use super::log_store::LogStore;
 use super::tick::Tick;
-use crate::{LogIndex, MemberId, Term};
 
 /// The `context` field of the heartbeats that announce the leader's removal. A follower copies this
 /// field into its response, so the former leader can recognize the response. It cannot use the

@@ -6,10 +6,9 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use castd_storage::LogIndex;
+use castd_storage::log_entry::revoked_lease;
 use raft::eraftpb::Entry;
-
-use crate::LogIndex;
-use crate::log_entry::revoked_lease;
 
 /// The unapplied revocations in the log of this member, while it is the leader.
 #[derive(Debug, Default)]

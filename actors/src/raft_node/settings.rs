@@ -1,7 +1,8 @@
 //! Settings of RaftNode.
 
+use castd_storage::{LogIndex, MemberId};
+
 use super::tick::Ticks;
-use crate::{LogIndex, MemberId};
 
 /// Settings of raft. Times are in ticks, which are heartbeat intervals.
 #[derive(Clone, Debug)]

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use castd_storage::wal::{Append, SnapshotMarker};
+use castd_storage::{LogIndex, MemberId, Term};
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType, SnapshotMetadata};
 use raft::{RawNode, SnapshotStatus, StateRole};
@@ -10,8 +12,6 @@ use super::log_store::LogStore;
 use super::messages::SnapshotHold;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
-use crate::wal_writer::{Append, SnapshotMarker};
-use crate::{LogIndex, MemberId, Term};
 
 /// The snapshots that this member is receiving or sending. A received snapshot moves through three
 /// fields, in this order: `accepted`, `installing` and `unsaved`. `S` is the type of the state

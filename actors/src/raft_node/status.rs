@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use castd_storage::{Error, LogIndex, MemberId, Term};
 use raft::{Raft, StateRole};
 
 use super::log_store::LogStore;
 use super::typed::TypedRaft;
-use crate::framework::{Error, Published};
-use crate::{LogIndex, MemberId, Term};
+use crate::framework::Published;
 
 /// Maximum number of committed entries that may wait to be applied. Above this number, client
 /// requests are refused, as in etcd.

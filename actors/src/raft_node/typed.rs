@@ -1,11 +1,11 @@
 //! Getters that return the plain integers in raft-rs's state as castd's types, such as [`MemberId`]
 //! and [`LogIndex`].
 
+use castd_storage::{LogIndex, MemberId, Term};
 use raft::{Progress, Raft};
 
 use super::log_store::LogStore;
 use super::tick::Ticks;
-use crate::{LogIndex, MemberId, Term};
 
 /// Typed getters for the state of raft-rs.
 pub(super) trait TypedRaft {

@@ -1,14 +1,14 @@
 //! Validates messages from peers before they are passed to raft. raft trusts all messages, so a
 //! message from a stale, damaged or newly created member could make it panic.
 
+use castd_storage::log_entry::{decode_member_change, decode_request};
+use castd_storage::{EntryId, LogIndex, MemberId, Term};
 use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType, Snapshot};
 use raft::{Raft, StateRole, Storage};
 
 use super::log_store::LogStore;
 use super::tick::Ticks;
 use super::typed::TypedRaft;
-use crate::log_entry::{decode_member_change, decode_request};
-use crate::{EntryId, LogIndex, MemberId, Term};
 
 /// What to do with a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -277,10 +277,10 @@ mod tests {
     use super::super::tests::{ME, settings};
     use super::super::{Effects, RaftCompletion, RaftCore, RaftInbound};
     use super::*;
-    use crate::MemberId;
     use crate::apply_loop::{ApplyCore, Committed};
-    use crate::cluster::{ClusterState, MemberChange, MemberInfo};
-    use crate::log_entry::{conf_change, encode_request};
+    use castd_storage::MemberId;
+    use castd_storage::cluster::{ClusterState, MemberChange, MemberInfo};
+    use castd_storage::log_entry::{conf_change, encode_request};
 
     const PEER: u64 = 8;
 

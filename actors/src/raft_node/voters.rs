@@ -1,9 +1,9 @@
 //! The voters of raft's configuration, and their order in an election.
 
+use castd_storage::MemberId;
 use raft::Raft;
 
 use super::log_store::LogStore;
-use crate::MemberId;
 
 /// Whether this member is a voter, and no other member is.
 pub(super) fn is_only_voter(raft: &Raft<LogStore>) -> bool {

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use castd_storage::damage::Damage;
+use castd_storage::disk::Disk;
+use castd_storage::mvcc::View;
+use castd_storage::pinned::{DirFault, DirLost};
+use castd_storage::{LogIndex, MemberId};
 use tokio::sync::oneshot;
 
 use super::core::{Decision, Directory, Findings, decide};
 use super::messages::{ActorStop, FailureInboxes, StorageExit};
 use crate::actor_system::Budgets;
-use crate::damage::Damage;
-use crate::disk::Disk;
 use crate::framework::{Actor, Context, FatalReport, Mailbox, Published, Throttle, run_blocking};
-use crate::mvcc::View;
-use crate::pinned::{DirFault, DirLost};
 use crate::raft_node::{RaftMessage, RaftStatus};
-use crate::{LogIndex, MemberId};
 
 /// How often a lasting fault is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);

@@ -1,9 +1,10 @@
 //! The failures that StorageMonitor receives, and the reason for an exit that it sends.
 
-use crate::damage::Damage;
-use crate::failure::Failure;
+use castd_storage::damage::Damage;
+use castd_storage::failure::Failure;
+use castd_storage::pinned::{DirLost, DirReplaced};
+
 use crate::framework::{Inbox, Mailbox, MailboxRegistry};
-use crate::pinned::{DirLost, DirReplaced};
 
 /// WalWriter, Checkpointer and Mvcc each stop at most once.
 const STOPS_MAX: usize = 3;

@@ -3,11 +3,11 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Wal, WalError, WalEvents, WalMessage, WalMetrics};
-use crate::LogIndex;
-use crate::framework::{
-    Actor, Context, InjectedFault, MailboxRegistry, ThreadInbox, ThreadMailbox, is_injected,
-};
+use castd_storage::wal::{Wal, WalError};
+use castd_storage::{InjectedFault, LogIndex, is_injected};
+
+use super::{WalEvents, WalMessage, WalMetrics};
+use crate::framework::{Actor, Context, MailboxRegistry, ThreadInbox, ThreadMailbox};
 use crate::mvcc::QueryReply;
 
 /// Once this many bytes are buffered, they are written even if more messages are waiting. On a fast

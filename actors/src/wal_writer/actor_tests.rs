@@ -6,16 +6,19 @@ use std::task::Waker;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use castd_storage::wal::{SegmentAllocator, SegmentPool, create_on, open_on};
+use castd_storage::disk::RealDisk;
+use castd_storage::sim::SimDisk;
+use castd_storage::wal::{
+    Append, Identity, Recovered, SegmentAllocator, SegmentPool, Wal, WalError, WalOptions,
+    create_on, exists, open_on,
+};
+use castd_storage::{ClusterId, LogIndex, MemberId};
 use crossbeam_channel::{Receiver, Sender, bounded};
 use prometheus::Registry;
 use raft::eraftpb::{Entry, HardState};
 
 use super::*;
-use crate::disk::RealDisk;
 use crate::framework::{Driver, MailboxRegistry, Runtime, SendError};
-use crate::sim::SimDisk;
-use crate::{ClusterId, LogIndex, MemberId};
 
 const IDENTITY: Identity =
     Identity { cluster_id: ClusterId::new(0xc1), member_id: MemberId::new(0x11) };

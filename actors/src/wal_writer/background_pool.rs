@@ -4,15 +4,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
+use castd_storage::LogIndex;
 use castd_storage::disk::RealDisk;
 use castd_storage::pacer::Pacer;
 use castd_storage::wal::{
-    SegmentAllocator, SegmentPool, SpareSegment, create_on, open_at_snapshot_on, open_on,
+    Identity, Recovered, SegmentAllocator, SegmentPool, SnapshotMarker, SpareSegment, Wal,
+    WalError, WalOptions, create_on, open_at_snapshot_on, open_on,
 };
 use crossbeam_channel::{Receiver, Sender, bounded};
-
-use super::{Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions};
-use crate::LogIndex;
 
 /// Creates a WAL on the real file system; see [`create_on`].
 ///

@@ -1,7 +1,8 @@
 //! The messages that WalWriter receives, and the events that it reports.
 
-use super::{Append, SnapshotMarker, WalError};
-use crate::LogIndex;
+use castd_storage::LogIndex;
+use castd_storage::wal::{Append, SnapshotMarker, WalError};
+
 use crate::mvcc::QueryReply;
 
 /// A message to WalWriter.

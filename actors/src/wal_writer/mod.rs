@@ -14,10 +14,6 @@ mod metrics;
 #[cfg(test)]
 mod actor_tests;
 
-pub use castd_storage::wal::{
-    Append, Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions, exists, is_segment,
-};
-
 pub use actor::{WalHandle, WalWriter, writer};
 pub use background_pool::{create, open, open_at_snapshot};
 pub use messages::{WalEvents, WalMessage};

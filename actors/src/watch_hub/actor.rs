@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::task::{self, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use castd_storage::damage::Damage;
+use castd_storage::mvcc::View;
 use foldhash::HashMap;
 use futures_util::StreamExt;
 use futures_util::future::LocalBoxFuture;
@@ -23,10 +25,8 @@ use super::store_read::{StoreEvents, StoreRead};
 use super::stream::RequiredRoom;
 use super::{Chunk, HubMessage, LaggingWatchers, STREAM_CAPACITY_CHUNKS, StreamId};
 use crate::actor_system::Budgets;
-use crate::damage::Damage;
 use crate::framework::{Actor, Context, Inbox, Published, panic_text, run_blocking};
 use crate::kept_views::KeptViews;
-use crate::mvcc::View;
 use crate::storage_monitor::FailureReporter;
 use crate::unsent::UnsentBytes;
 

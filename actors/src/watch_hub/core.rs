@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use castd_proto::etcdserverpb::ResponseHeader;
+use castd_storage::mvcc::{PieceLimits, View};
+use castd_storage::{ClusterId, MemberId, Term};
 
 use super::encode::{EncodedHeader, RESPONSE_EVENTS_BYTES};
 use super::metrics::{HubMetrics, ShardMetrics};
@@ -22,9 +24,8 @@ use super::views::Views;
 use super::watched_range::WatchedRanges;
 use super::{Chunk, StreamId};
 use crate::kept_views::KeptViews;
-use crate::mvcc::{EventBatch, PieceLimits, View};
+use crate::mvcc::EventBatch;
 use crate::unsent::UnsentBytes;
-use crate::{ClusterId, MemberId, Term};
 
 /// Each request of a batch may examine [`HubSettings::look_ahead_records`] / n records, where n is
 /// the number of requests. n is capped at this constant, so that each request can examine enough

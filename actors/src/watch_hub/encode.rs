@@ -12,11 +12,12 @@ use std::sync::{Arc, OnceLock};
 use bytes::{BufMut, Bytes, BytesMut};
 use castd_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use castd_proto::mvccpb::{Event, event::EventType};
+use castd_storage::block_file::{NoWait, WaitPolicy};
+use castd_storage::mvcc::{EventFilter, Record, View};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use super::{Chunk, DeferredEvents, EventCounts, PREFIX_BYTES, ViewSlot};
-use crate::mvcc::{EventFilter, NoWait, Record, View, WaitPolicy};
 use crate::prefix::KeyPrefix;
 use crate::unsent::UnsentBytes;
 
@@ -543,7 +544,7 @@ fn write_prefix(length: usize, bytes: &mut BytesMut) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::Revision;
+    use castd_storage::Revision;
 
     fn record(n: i64, value_bytes: usize) -> Record {
         Record {
@@ -624,10 +625,10 @@ mod tests {
 
     #[test]
     fn chunk_accepts_deferred_events_of_one_watcher_only() {
-        let range = crate::mvcc::KeyRange::From(Bytes::new());
+        let range = castd_storage::KeyRange::From(Bytes::new());
         let filter =
             EventFilter { revision: 2, range, no_put: false, no_delete: false, prev_kv: false };
-        let view = ViewSlot::new(super::super::tests::view(&crate::mvcc::Store::default()));
+        let view = ViewSlot::new(super::super::tests::view(&castd_storage::mvcc::Store::default()));
         let events = EncodedEvents::deferred(filter, view, 1);
         let mut chunk = ChunkBuilder::default();
         let layout = Layout { header: header(), is_merged: false, fragment_bytes: None };

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use castd_storage::Error;
 use futures_util::future::try_join_all;
 use tokio::sync::mpsc::{Receiver, channel};
 use tokio::sync::{Semaphore, oneshot};
@@ -13,7 +14,7 @@ use super::{
     Chunk, HubMessage, ReaderThread, STREAM_CAPACITY_CHUNKS, StreamId, StreamRequest,
     UNANSWERED_REQUESTS_MAX,
 };
-use crate::framework::{Error, Mailbox, SendError};
+use crate::framework::{Mailbox, SendError};
 
 /// Opens watch streams. Cheap to clone.
 #[derive(Clone, Debug)]

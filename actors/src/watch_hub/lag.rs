@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use castd_storage::KeyRange;
+
 use super::StreamId;
 use super::core::HubCore;
 use super::stream::WatcherGroup;
-use crate::mvcc::KeyRange;
 
 /// Maximum number of streams in a report.
 pub(super) const LAGGING_MAX: usize = 20;

@@ -65,6 +65,8 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use castd_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
+use castd_storage::auth::Access;
+use castd_storage::mvcc::{EventFilter, View};
 use prost::Message;
 use smallvec::SmallVec;
 use tokio::sync::mpsc::Sender;
@@ -79,8 +81,7 @@ pub use metrics::HubMetrics;
 pub use pace::ReaderThread;
 pub use views::ViewSlot;
 
-use crate::auth::Access;
-use crate::mvcc::{EventBatch, EventFilter, View};
+use crate::mvcc::EventBatch;
 use crate::prefix::KeyPrefix;
 
 /// Identifies a watch stream.

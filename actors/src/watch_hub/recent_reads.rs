@@ -7,10 +7,11 @@
 
 use std::collections::BTreeMap;
 
+use castd_storage::KeyRange;
+
 use super::encode::{ChunkSize, FoundEvents};
 use super::options::WatchOptions;
 use super::store_read::{StoreEvents, StoreRead};
-use crate::mvcc::KeyRange;
 
 /// Maximum number of cached reads that one lookup examines.
 const CANDIDATES_MAX: usize = 64;

@@ -3,15 +3,15 @@
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use castd_storage::auth::Access;
+use castd_storage::mvcc::{Record, View};
+use castd_storage::{Error, KeyRange};
 use smallvec::SmallVec;
 
 use super::core::{HubCore, Outbox, to_u32};
 use super::options::WatchOptions;
 use super::stream::{GroupKey, ProgressRequests, StartKey, Watcher, WatcherGroup, WatcherPosition};
 use super::{CreatedRevision, StreamId, StreamRequest};
-use crate::auth::Access;
-use crate::framework::Error;
-use crate::mvcc::{KeyRange, Record, View};
 
 /// The watch id of a response that belongs to no watcher: a response for the whole stream, or the
 /// refusal of a create request.

@@ -17,7 +17,14 @@ use castd_proto::etcdserverpb::{
     WatchResponse,
 };
 use castd_proto::mvccpb::{Event, event::EventType};
-use castd_storage::sim::open_checkpoints;
+use castd_storage::auth::Access;
+use castd_storage::block_file::MayWait;
+use castd_storage::checkpoint::{CheckpointJob, Reclaim};
+use castd_storage::cluster::ClusterState;
+use castd_storage::mvcc::{EventFilter, PieceLimits, Record, Store, StoreMeta, View};
+use castd_storage::sim::{SimDisk, open_checkpoints};
+use castd_storage::snapshot::{Export, SnapshotReceiver};
+use castd_storage::{ClusterId, KeyRange, LogIndex, MemberId, Term};
 use proptest::prelude::*;
 
 use super::core::{HubCore, Outbox};
@@ -27,17 +34,9 @@ use super::recent_reads::RecentReads;
 use super::store_read::{StoreEvents, StoreRead};
 use super::stream::RequiredRoom;
 use super::{Chunk, DeferredEvents, HubMetrics, HubSettings, StreamId, StreamRequest, ViewSlot};
-use crate::auth::Access;
-use crate::checkpointer::{CheckpointJob, Reclaim};
-use crate::cluster::ClusterState;
 use crate::kept_views::KeptViews;
-use crate::mvcc::{
-    EventBatch, EventFilter, KeyRange, MayWait, PieceLimits, Record, Store, StoreMeta, View,
-};
-use crate::sim::SimDisk;
-use crate::snapshot::{Export, SnapshotReceiver};
+use crate::mvcc::EventBatch;
 use crate::unsent::UnsentBytes;
-use crate::{ClusterId, LogIndex, MemberId, Term};
 
 /// Size above which responses to watchers with `fragment` are split.
 const FRAGMENT_BYTES: usize = 1000;

@@ -6,10 +6,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use castd_storage::mvcc::View;
 use parking_lot::Mutex;
 
 use crate::kept_views::{KeptView, KeptViews};
-use crate::mvcc::View;
 
 /// Has the newest view with the events of certain revisions. Events that wait for a client refer to
 /// a slot instead of a view, so that the shard can replace or drop the view meanwhile.

@@ -7,13 +7,14 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use castd_storage::mvcc::View;
+use castd_storage::{KeyRange, Revision};
 use smallvec::SmallVec;
 
 use super::encode::{ChunkSize, EncodedEvents, EventBlock, FoundEvents, RESPONSE_EVENTS_BYTES};
 use super::options::WatchOptions;
 use super::paged_slab::PagedSlab;
 use super::range_index::RangeIndex;
-use crate::mvcc::{KeyRange, Revision, View};
 use crate::prefix::KeyPrefix;
 use crate::unsent::UnsentBytes;
 

@@ -1,6 +1,6 @@
 //! Faults: those of every message and clock, and those that begin and end.
 
-use castd_actors::sim::DirLoss;
+use castd_storage::sim::DirLoss;
 use rand::RngExt;
 
 use crate::member::ActorKind;

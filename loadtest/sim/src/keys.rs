@@ -1,9 +1,9 @@
 //! Encodes keys and values, and converts them to the types of `castd_check`.
 
 use bytes::Bytes;
-use castd_actors::mvcc::Record;
 use castd_check::{Event, Kv};
 use castd_proto::mvccpb::KeyValue;
+use castd_storage::mvcc::Record;
 
 /// Encodes a key. The order of the bytes is the order of the numbers.
 pub(crate) fn key(number: u32) -> Bytes {

@@ -25,7 +25,7 @@ mod trace;
 mod world;
 
 #[cfg(feature = "fault-injection")]
-pub use castd_actors::framework::InjectedFault;
+use castd_storage::InjectedFault;
 pub use coverage::{Counts, Coverage};
 pub use plan::Profile;
 pub use run::{Outcome, Settings, run};
@@ -34,4 +34,5 @@ pub use time::{Nanos, SECOND};
 
 /// Reads of a simulated disk take no time.
 #[expect(clippy::disallowed_methods, reason = "nothing else runs meanwhile")]
-const WAIT: castd_actors::mvcc::MayWait = castd_actors::mvcc::MayWait::on_this_thread();
+const WAIT: castd_storage::block_file::MayWait =
+    castd_storage::block_file::MayWait::on_this_thread();

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use castd_actors::sim::DirLoss;
+use castd_storage::sim::DirLoss;
 use rand::RngExt;
 use rand::rngs::StdRng;
 

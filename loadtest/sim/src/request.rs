@@ -1,16 +1,17 @@
 //! Requests of clients, and how a member serves them: as its gRPC services do.
 
 use castd_actors::actor_system::ActorSystem;
-use castd_actors::auth::{Access, Caller};
-use castd_actors::cluster::MemberChange;
 use castd_actors::cluster_monitor::InitialCheckError;
-use castd_actors::mvcc::ReadError;
-use castd_actors::snapshot::Export;
 use castd_actors::watch_hub::StreamRequest;
-use castd_actors::{Applied, Chunk, Error, MemberId, WatchStreamHandle};
+use castd_actors::{Chunk, WatchStreamHandle};
 use castd_proto::castdpb::Answer;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use castd_storage::auth::{Access, Caller};
+use castd_storage::cluster::MemberChange;
+use castd_storage::mvcc::{Applied, ReadError};
+use castd_storage::snapshot::Export;
+use castd_storage::{Error, MemberId};
 use raft::eraftpb::Message;
 use tokio::sync::mpsc::Receiver;
 

@@ -46,7 +46,7 @@ pub struct Settings {
     pub verbose: bool,
     /// A bug to inject into all members.
     #[cfg(feature = "fault-injection")]
-    pub injected_fault: Option<castd_actors::framework::InjectedFault>,
+    pub injected_fault: Option<castd_storage::InjectedFault>,
 }
 
 impl Settings {
@@ -99,7 +99,7 @@ pub struct Outcome {
 /// Runs a seed.
 pub fn run(settings: &Settings) -> Outcome {
     #[cfg(feature = "fault-injection")]
-    castd_actors::framework::inject_fault(settings.injected_fault);
+    castd_storage::inject_fault(settings.injected_fault);
     let mut rng = StdRng::seed_from_u64(settings.seed);
     let config = draw_config(&mut rng);
     let members = draw_member_count(settings.profile, &mut rng);

@@ -2,9 +2,9 @@
 //! two bytes on the wire, and a hundred times as much in memory.
 
 use bytes::Bytes;
-use castd_actors::Error;
 use castd_actors::framework::Pool;
 use castd_proto::etcdserverpb::{Compare, RequestOp};
+use castd_storage::Error;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
 use crate::methods::Method;

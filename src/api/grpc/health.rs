@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use castd_actors::Code;
+use castd_storage::Code;
 use futures_util::{StreamExt, stream};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};

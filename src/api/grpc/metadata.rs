@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_actors::auth::Secret;
 use castd_actors::watch_hub::CreatedRevision;
-use castd_actors::{Error, MemberId};
+use castd_storage::auth::Secret;
+use castd_storage::{Error, MemberId};
 use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderName, HeaderValue};
 

@@ -39,8 +39,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use castd_actors::{Chunk, Code};
+use castd_actors::Chunk;
 use castd_proto::etcdserverpb::RangeRequest;
+use castd_storage::Code;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt};
 use http::{Request, Response, Version, header};

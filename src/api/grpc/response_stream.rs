@@ -4,7 +4,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use castd_actors::Error;
+use castd_storage::Error;
 use futures_util::Stream;
 use futures_util::future::BoxFuture;
 use tonic::{Code, Status};

@@ -21,7 +21,7 @@ impl From<Status> for ServiceError {
 
 #[cfg(test)]
 mod tests {
-    use castd_actors::Error;
+    use castd_storage::Error;
 
     use super::*;
 

@@ -2,8 +2,8 @@
 
 use axum::extract::{Query, State};
 use axum::response::{IntoResponse, Response};
-use castd_actors::MemberId;
 use castd_proto::etcdserverpb::AlarmType;
+use castd_storage::MemberId;
 use http::header::CONTENT_TYPE;
 use http::{Method, StatusCode};
 use serde::Serialize;

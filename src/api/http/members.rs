@@ -3,9 +3,10 @@
 
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
-use castd_actors::auth::Secret;
 use castd_actors::peer_transport::peer_error;
-use castd_actors::{MemberId, MemberInfo};
+use castd_storage::MemberId;
+use castd_storage::auth::Secret;
+use castd_storage::cluster::MemberInfo;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, Method};
 use serde::Serialize;

@@ -1,6 +1,6 @@
 //! Converts gRPC errors to JSON bodies and HTTP status codes.
 
-use castd_actors::EtcdVersion;
+use castd_storage::EtcdVersion;
 use http::StatusCode;
 use serde::Serialize;
 use tonic::{Code, Status};

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use castd_actors::v2::{Action, Event, KEYS, NodeInfo, format_time};
+use castd_storage::v2::{Action, Event, KEYS, NodeInfo, format_time};
 
 pub(super) use castd_common::go::to_json as serialize;
 

@@ -1,7 +1,8 @@
 //! `/v2/members` and `/v2/machines`: list, add, update and remove the members of the cluster.
 
 use axum::response::{IntoResponse, Response};
-use castd_actors::{Error, MemberId, MemberInfo};
+use castd_storage::cluster::MemberInfo;
+use castd_storage::{Error, MemberId};
 use http::header::CONTENT_TYPE;
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use castd_actors::v2::Event;
+use castd_storage::v2::Event;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 

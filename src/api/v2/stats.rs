@@ -20,7 +20,7 @@ fn respond(text: String) -> Response {
 
 fn format_system_time(time: SystemTime) -> String {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    castd_actors::v2::format_time(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
+    castd_storage::v2::format_time(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }
 
 /// Serves `/v2/stats/self`: this member's identity, its leader, and the numbers of Raft append

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_actors::MemberId;
 use castd_client::{Client, ClientOptions, Rpc, connect_error};
 use castd_proto::etcdserverpb::{MemberListRequest, MemberListResponse};
+use castd_storage::MemberId;
 use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{FutureExt, StreamExt};
 use tokio::time::{sleep, timeout};

@@ -4,11 +4,11 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use castd_actors::MemberId;
 use castd_actors::data_dir::{RealDataDir, has_checkpoint};
-use castd_actors::disk::{Disk, RealDisk, private_file};
-use castd_actors::pinned::DirFault;
 use castd_common::os::sync_parent;
+use castd_storage::MemberId;
+use castd_storage::disk::{Disk, RealDisk, private_file};
+use castd_storage::pinned::DirFault;
 
 use super::{Error, Failure, JoinError};
 use crate::config::Config;

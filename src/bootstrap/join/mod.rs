@@ -18,11 +18,13 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use castd_actors::ActorSystem;
 use castd_actors::data_dir::OpenError;
-use castd_actors::disk::RealDisk;
-use castd_actors::pinned::DirReplaced;
-use castd_actors::{ActorSystem, ClusterId, MemberId, MemberInfo};
 use castd_proto::etcdserverpb::MemberPromoteRequest;
+use castd_storage::cluster::MemberInfo;
+use castd_storage::disk::RealDisk;
+use castd_storage::pinned::DirReplaced;
+use castd_storage::{ClusterId, MemberId};
 use tokio::time::sleep;
 
 use crate::config::{Config, Url};

@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use castd_actors::mixed::{self, Difference, Program};
 use castd_actors::peer_transport::Dialer;
-use castd_actors::{ClusterId, MemberInfo};
+use castd_storage::ClusterId;
+use castd_storage::cluster::MemberInfo;
+use castd_storage::mixed::{self, Difference, Program};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};

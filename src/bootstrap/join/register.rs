@@ -7,10 +7,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use castd_actors::actor_system::InitialState;
-use castd_actors::disk::RealDisk;
 use castd_actors::peer_transport::Dialer;
-use castd_actors::{ClusterId, ClusterState, Identity, MemberId, MemberInfo};
 use castd_proto::etcdserverpb::{Member, MemberAddRequest, MemberRemoveRequest};
+use castd_storage::cluster::{ClusterState, MemberInfo};
+use castd_storage::disk::RealDisk;
+use castd_storage::wal::Identity;
+use castd_storage::{ClusterId, MemberId};
 
 use super::files::{Intent, check_still_empty};
 use super::peer_checks::{AdditionRules, PeerChecks};

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use castd_actors::framework::{Held, Pool};
-use castd_actors::mvcc::KeyRange;
 use castd_client::relay::SMALL_BYTES_MAX;
 use castd_proto::etcdserverpb::RangeRequest;
+use castd_storage::KeyRange;
 use prost::Message;
 
 use super::caller::Caller;

@@ -2,11 +2,10 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use castd_actors::Error;
-use castd_actors::mvcc::KeyRange;
 use castd_client::Rpc;
 use castd_proto::etcdserverpb::request_op::Request as Op;
 use castd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
+use castd_storage::{Error, KeyRange};
 use prost::Message;
 use tonic::Status;
 

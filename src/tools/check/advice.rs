@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use castd_actors::auth::{AuthState, ORDERED_PERMISSIONS_MAX};
-use castd_actors::mixed::{Difference, EtcdRelease};
 use castd_proto::authpb::permission::Type;
+use castd_storage::auth::{AuthState, ORDERED_PERMISSIONS_MAX};
+use castd_storage::mixed::{Difference, EtcdRelease};
 
 /// For each difference between older etcd releases and castd, what to avoid while a peer runs such
 /// a release.

@@ -4,12 +4,13 @@ use std::io;
 use std::time::Duration;
 
 use castd_actors::cluster_monitor::{Digest, Digests, Verdict};
-use castd_actors::etcd::{EtcdError, StoredHistory};
 use castd_actors::peer_transport::{hash_answer, hash_request};
-use castd_actors::{Error, MemberId, MemberInfo};
 use castd_client::{Client, ClientOptions};
 use castd_proto::castdpb::answer::HashKv;
 use castd_proto::etcdserverpb::HashKvRequest;
+use castd_storage::cluster::MemberInfo;
+use castd_storage::etcd::{EtcdError, StoredHistory};
+use castd_storage::{Error, MemberId};
 use futures_util::future::try_join_all;
 use http::StatusCode;
 

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use castd_actors::mvcc::KeyMemory;
 use castd_common::cli::human_bytes;
+use castd_storage::mvcc::KeyMemory;
 
 use crate::resources::plan::Plan;
 

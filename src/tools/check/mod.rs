@@ -12,21 +12,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_actors::auth::AuthState;
 use castd_actors::cluster_monitor::Quarantine;
 use castd_actors::data_dir::{MemberFiles, OpenError};
-use castd_actors::etcd::{
-    EtcdError, StoredHistory, estimate_key_memory, read_cluster, read_identity,
-};
-use castd_actors::mixed::{Difference, EtcdRelease, Program};
 use castd_actors::peer_transport::Dialer;
-use castd_actors::space::Space;
-use castd_actors::wal_writer::{self, WalError};
-use castd_actors::{EtcdVersion, MemberId, MemberInfo};
 use castd_client::ClientOptions;
 use castd_common::cli::human_bytes;
 use castd_common::expiry::{expiry_notice, unix_now};
 use castd_common::logging::{Level, Output};
+use castd_storage::auth::AuthState;
+use castd_storage::cluster::MemberInfo;
+use castd_storage::etcd::{
+    EtcdError, StoredHistory, estimate_key_memory, read_cluster, read_identity,
+};
+use castd_storage::mixed::{Difference, EtcdRelease, Program};
+use castd_storage::space::Space;
+use castd_storage::wal::{self, WalError};
+use castd_storage::{EtcdVersion, MemberId};
 use castd_tls::Connector;
 use futures_util::future::join_all;
 use rustix::fs::{Access, access};
@@ -94,7 +95,7 @@ enum Problem {
     )]
     OutdatedForAuth { name: String, release: EtcdRelease, update: EtcdRelease },
     #[error(transparent)]
-    Quarantine(castd_actors::Error),
+    Quarantine(castd_storage::Error),
     #[error("--force-new-cluster would remove all other members")]
     ForceNew,
     #[error("{0}")]
@@ -257,7 +258,7 @@ fn check_directory(config: &Config) -> Result<String, Problem> {
         }
         let member_id = read_identity(&wal_dir)?.member_id;
         Ok(format!("{dir} has etcd's data of member {member_id}"))
-    } else if wal_writer::exists(&wal_dir)? {
+    } else if wal::exists(&wal_dir)? {
         MemberFiles { snap_dir: &snap_dir, wal_dir: &wal_dir, scratch_dir: &config.data_dir }
             .check()?;
         // A quarantine marks castd's data as possibly corrupt.
@@ -397,7 +398,7 @@ async fn check_cluster(config: &Config, dialer: &Dialer, report: &mut CheckRepor
 /// Reports the precautions that are needed while peers run the etcd `releases`. `stored` is the
 /// cluster state in etcd's database, if the data directory has such a database.
 fn check_etcd_peers(
-    stored: Option<&castd_actors::ClusterState>,
+    stored: Option<&castd_storage::cluster::ClusterState>,
     releases: &[EtcdRelease],
     report: &mut CheckReport,
 ) {
@@ -451,7 +452,7 @@ async fn check_stopped_member(
 }
 
 /// The members, alarms and users in etcd's database, if the data directory has one.
-fn stored_cluster(config: &Config) -> Option<castd_actors::ClusterState> {
+fn stored_cluster(config: &Config) -> Option<castd_storage::cluster::ClusterState> {
     let stored = with_retries(|| read_cluster(&config.snap_dir(), &config.wal_dir()));
     stored.ok().map(|(_, cluster)| cluster)
 }
@@ -490,7 +491,7 @@ fn check_roles(auth: &AuthState, report: &mut CheckReport) {
 /// not record which rules the peers use. Right after replacing etcd, castd therefore uses the rules
 /// of the cluster version.
 fn note_upgrade_order(
-    stored: &castd_actors::ClusterState,
+    stored: &castd_storage::cluster::ClusterState,
     releases: &[EtcdRelease],
     report: &mut CheckReport,
 ) {
@@ -570,8 +571,7 @@ async fn find_cluster(
         stored_cluster(config).into_iter().flat_map(|cluster| cluster.members.into_values());
     let stored_urls = stored_members.flat_map(|member| member.peer_urls);
     let mut urls: Vec<Url> = stored_urls.flat_map(|url| Url::parse(&url)).collect();
-    let has_castd_data =
-        !has_etcd_data(&config.snap_dir())? && wal_writer::exists(&config.wal_dir())?;
+    let has_castd_data = !has_etcd_data(&config.snap_dir())? && wal::exists(&config.wal_dir())?;
     let mut have_all_stopped = has_castd_data || !urls.is_empty();
     let configured = config.initial_cluster.members().values().flatten();
     for url in config.advertise_peer_urls.iter().chain(configured) {

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use castd_actors::EtcdVersion;
 use castd_common::cli::{self, Backup, Restore, ignored_arguments, parse_go_duration};
+use castd_storage::EtcdVersion;
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 

@@ -12,12 +12,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_actors::damage::WAYS_OUT;
 use castd_actors::data_dir::repeat_while_changing;
-use castd_actors::disk::{private_dir, private_file};
 use castd_common::cli::Backup;
 use castd_common::cli::{Failure, Progress, non_empty};
 use castd_common::os::{raise_open_files_limit, sync_parent};
+use castd_storage::damage::WAYS_OUT;
+use castd_storage::disk::{private_dir, private_file};
 
 use super::stopped_member::StoppedMember;
 use crate::data_dir::files::{FileError, existing, failed};

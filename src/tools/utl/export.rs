@@ -5,14 +5,14 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use castd_actors::EtcdVersion;
 use castd_actors::actor_system::{Opened, Quarantine};
-use castd_actors::etcd::{read_cluster, write_member};
-use castd_actors::log_entry::decode_request;
 use castd_common::cli::{Failure, Progress, human_bytes};
 use castd_common::os::sync_parent;
 use castd_common::outln;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
+use castd_storage::EtcdVersion;
+use castd_storage::etcd::{read_cluster, write_member};
+use castd_storage::log_entry::decode_request;
 
 use super::args::Export;
 use super::stopped_member::StoppedMember;

@@ -6,15 +6,15 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use aws_lc_rs::digest::{Context, SHA256};
-use castd_actors::EtcdVersion;
-use castd_actors::checkpointer::StoreError;
-use castd_actors::damage::SALVAGE_ADVICE;
 use castd_actors::data_dir::{MemberFiles, OpenError, Salvaged};
-use castd_actors::etcd::EtcdDatabase;
-use castd_actors::mvcc::DamagedValues;
-use castd_actors::snapshot::Export;
 use castd_common::cli::{Failure, Progress};
 use castd_common::os::{create_private, raise_open_files_limit, sync_parent};
+use castd_storage::EtcdVersion;
+use castd_storage::checkpoint::StoreError;
+use castd_storage::damage::SALVAGE_ADVICE;
+use castd_storage::etcd::EtcdDatabase;
+use castd_storage::mvcc::DamagedValues;
+use castd_storage::snapshot::Export;
 
 use super::stopped_member::StoppedMember;
 use crate::data_dir::files::failed;

@@ -8,13 +8,6 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest::SHA256_OUTPUT_LEN;
 use castd_actors::actor_system::create;
-use castd_actors::block_file::{BlockFiles, MayWait};
-use castd_actors::disk::RealDisk;
-use castd_actors::disk::private_dir;
-use castd_actors::etcd::{EtcdError, ImportedMember, ImportedStore, read_store};
-use castd_actors::mvcc::Record;
-use castd_actors::wal_writer::WalOptions;
-use castd_actors::{ClusterState, Identity, LogIndex, Term};
 use castd_bbolt::Database;
 use castd_common::cli::Restore;
 use castd_common::cli::{Column, Failure, Format, Progress, human_bytes, non_empty};
@@ -22,6 +15,13 @@ use castd_common::logging::{Json, plain_io_error as plain};
 use castd_common::os::sync_parent;
 use castd_common::restore::start_above;
 use castd_proto::mvccpb::KeyValue;
+use castd_storage::block_file::{BlockFiles, MayWait};
+use castd_storage::cluster::ClusterState;
+use castd_storage::disk::{RealDisk, private_dir};
+use castd_storage::etcd::{EtcdError, ImportedMember, ImportedStore, read_store};
+use castd_storage::mvcc::Record;
+use castd_storage::wal::{Identity, WalOptions};
+use castd_storage::{LogIndex, Term};
 use prost::Message;
 use serde_json::{Value, json};
 

@@ -3,12 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use castd_actors::EtcdVersion;
 use castd_actors::actor_system::{Opened, Quarantine, open_stopped};
-use castd_actors::damage::WAYS_OUT;
-use castd_actors::wal_writer;
 use castd_common::cli::{Failure, Progress, non_empty};
 use castd_common::outln;
+use castd_storage::damage::WAYS_OUT;
+use castd_storage::{EtcdVersion, wal};
 
 use crate::data_dir::files::{exists, failed};
 use crate::data_dir::owner::AsOwner;
@@ -103,7 +102,7 @@ impl StoppedMember {
     /// Checks that the data directory and the WAL directory contain a castd member's data.
     pub(super) fn check(&self) -> Result<(), Failure> {
         self.check_data_dir()?;
-        if wal_writer::exists(&self.wal_dir)? {
+        if wal::exists(&self.wal_dir)? {
             return Ok(());
         }
         let mut text = format!(

@@ -3,17 +3,16 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use castd_storage::sim::open_checkpoints;
+use castd_storage::LogIndex;
+use castd_storage::checkpoint::{CheckpointStore, StoreError};
+use castd_storage::disk::Disk;
+use castd_storage::sim::{SimDisk, open_checkpoints};
 use castd_storage::wal::{
-    SegmentAllocator, SegmentPool, SpareSegment, create_on, exists_on, open_at_snapshot_on, open_on,
+    Identity, Recovered, SegmentAllocator, SegmentPool, SnapshotMarker, SpareSegment, Wal,
+    WalError, WalOptions, create_on, exists_on, open_at_snapshot_on, open_on,
 };
 
-use super::SimDisk;
-use crate::LogIndex;
-use crate::checkpointer::{CheckpointStore, StoreError};
 use crate::data_dir::{DataDir, InitialState, OpenError, Opened, open_in};
-use crate::disk::Disk;
-use crate::wal_writer::{Identity, Recovered, SnapshotMarker, Wal, WalError, WalOptions};
 
 const WAL_DIR: &str = "/member/wal";
 const SNAP_DIR: &str = "/member/snap";

@@ -9,6 +9,4 @@ mod data_dir;
 #[cfg(test)]
 mod tests;
 
-pub use castd_storage::sim::{DirLoss, SimDisk};
-
 pub use data_dir::{open, watch};

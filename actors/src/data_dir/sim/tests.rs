@@ -5,18 +5,20 @@
 use std::sync::Arc;
 
 use castd_proto::etcdserverpb::{CompactionRequest, PutRequest};
+use castd_storage::auth::Access;
+use castd_storage::block_file::MayWait;
+use castd_storage::checkpoint::{CheckpointJob, Reclaim};
+use castd_storage::cluster::{ClusterState, MemberInfo};
+use castd_storage::mvcc::{Origin, Store, StoreMeta};
+use castd_storage::sim::SimDisk;
+use castd_storage::wal::{Append, Identity, SnapshotMarker};
+use castd_storage::{ClusterId, LogIndex, MemberId, Term};
 use proptest::prelude::*;
 use raft::eraftpb::{Entry, HardState};
 use raft::{GetEntriesContext, Storage};
 
-use crate::auth::Access;
-use crate::checkpointer::{CheckpointJob, Reclaim};
-use crate::cluster::{ClusterState, MemberInfo};
 use crate::data_dir::{InitialState, Opened};
-use crate::mvcc::{MayWait, Origin, Store, StoreMeta};
-use crate::sim::{SimDisk, open};
-use crate::wal_writer::{Append, Identity, SnapshotMarker};
-use crate::{ClusterId, LogIndex, MemberId, Term};
+use crate::sim::open;
 
 const IDENTITY: Identity = Identity { cluster_id: ClusterId::new(9), member_id: MemberId::new(2) };
 const SEGMENT_BYTES: u64 = 8 << 10;

@@ -241,9 +241,9 @@ impl Cluster {
     }
 
     /// Forwards keep-alives to the member `to`, which the sender believes to be the leader.
-    fn ask(&mut self, to: usize, ids: &[i64]) -> Result<Vec<i64>, crate::framework::Error> {
+    fn ask(&mut self, to: usize, ids: &[i64]) -> Result<Vec<i64>, castd_storage::Error> {
         if self.members[to].is_paused {
-            return Err(crate::framework::Error::Timeout);
+            return Err(castd_storage::Error::Timeout);
         }
         self.update_role(to);
         let mut queue = std::mem::replace(
@@ -268,7 +268,7 @@ impl Cluster {
         }
         std::mem::swap(&mut queue, &mut self.members[to].queue);
         let all: Option<Vec<i64>> = ids.iter().map(|id| ttls.get(id).copied().flatten()).collect();
-        all.ok_or(crate::framework::Error::NotLeader)
+        all.ok_or(castd_storage::Error::NotLeader)
     }
 
     /// Simulates a client that receives the answer to a keep-alive. `ttl_s` is `None` for an error.

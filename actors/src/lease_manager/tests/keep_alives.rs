@@ -1,7 +1,8 @@
 //! Tests of the queue of keep-alives.
 
+use castd_storage::Error;
+
 use super::*;
-use crate::framework::Error;
 
 const LEADER: Role = Role::Leader(Term::new(1));
 const FOLLOWER: Role = Role::Follower(MemberId::new(7));

@@ -5,9 +5,10 @@ mod cluster;
 mod expiry;
 mod keep_alives;
 
+use castd_storage::mvcc::{LeaseChange, LeaseMeta};
+use castd_storage::{MemberId, Term};
+
 use super::*;
-use crate::mvcc::{LeaseChange, LeaseMeta};
-use crate::{MemberId, Term};
 
 fn granted(id: i64, ttl_s: i64) -> LeaseChange {
     LeaseChange::Granted { id, ttl_s }

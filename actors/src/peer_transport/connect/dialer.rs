@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use castd_storage::etcd::MESSAGE_BYTES_MAX;
 use castd_tls::{Connector, connect_to_any, look_up};
 use http::header::HOST;
 use http::{HeaderValue, Request, Response, StatusCode};
@@ -18,8 +19,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-
-use crate::etcd::MESSAGE_BYTES_MAX;
 
 /// A connection over TCP or a Unix socket, with or without TLS.
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}

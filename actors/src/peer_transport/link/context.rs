@@ -6,12 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use castd_proto::castdpb::{Answer, Question};
+use castd_storage::auth::Secret;
+use castd_storage::mvcc::View;
+use castd_storage::{Error, MemberId, Term};
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::service::Routes;
 
-use crate::auth::Secret;
-use crate::framework::{Error, Mailbox, Published, timer_now};
-use crate::mvcc::View;
+use crate::framework::{Mailbox, Published, timer_now};
 use crate::peer_transport::ask::AskError;
 use crate::peer_transport::messages::{Notice, PeerMessage, PeerStatus};
 use crate::peer_transport::metrics::{LinkMetrics, PeerMetrics};
@@ -19,7 +20,6 @@ use crate::peer_transport::settings::PeerSettings;
 use crate::peer_transport::snapshot::pace::PaceRequest;
 use crate::peer_transport::wire::CallMetadata;
 use crate::raft_node::RaftInbound;
-use crate::{MemberId, Term};
 
 /// Maximum number of questions (requests to the peer) in flight on a link. The limit exceeds the
 /// number of lease keep-alive batches that a follower can forward within one request timeout. So

@@ -23,8 +23,9 @@
 
 use std::time::{Duration, Instant};
 
+use castd_storage::Term;
+
 use super::queue::Lane;
-use crate::Term;
 use crate::peer_transport::messages::Protocol;
 
 /// The states of a link's urgent lane and bulk lane.

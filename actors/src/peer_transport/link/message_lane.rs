@@ -5,6 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use castd_storage::Term;
+use castd_storage::mixed::Program;
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -12,9 +14,7 @@ use tokio::time::timeout;
 use super::context::{LinkContext, PendingQuestion, next_question};
 use super::grpc_stream::GrpcStream;
 use super::queue::{Lane, LaneReceiver};
-use crate::Term;
 use crate::framework::{Throttle, timer_now};
-use crate::mixed::Program;
 use crate::peer_transport::connect::callback::Callbacks;
 use crate::peer_transport::connect::connector::{Connection, Connector, DialFailure};
 use crate::peer_transport::connect::error::LinkError;

@@ -7,6 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use castd_proto::castdpb::Parcel;
+use castd_storage::etcd::{FrameDecoder, StreamKind};
+use castd_storage::mixed::Program;
 use futures_util::{FutureExt, StreamExt, stream};
 use http::{Method, StatusCode};
 use http_body_util::BodyExt;
@@ -20,8 +22,6 @@ use super::protocol::{
     CASTD_VERSION_HEADER, PROBING_PATH, VERSION, add_headers, check_peer, failure, request, text,
 };
 use super::questions;
-use crate::etcd::{FrameDecoder, StreamKind};
-use crate::mixed::Program;
 use crate::peer_transport::connect::dialer::{HttpConnection, Timeouts, collect, within};
 use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::link::context::{CALLS_MAX, LinkContext, PendingQuestion};

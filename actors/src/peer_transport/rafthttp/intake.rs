@@ -1,13 +1,13 @@
 //! Checks the raft messages that arrive in etcd's peer protocol, and passes them to raft.
 
+use castd_storage::MemberId;
+use castd_storage::log_entry::record_max_learners;
+use castd_storage::mixed::{EtcdRelease, Program, max_learners};
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use tokio::time::timeout;
 
-use crate::MemberId;
 use crate::framework::{Mailbox, Published};
-use crate::log_entry::record_max_learners;
-use crate::mixed::{EtcdRelease, Program, max_learners};
 use crate::peer_transport::link::queue::count_appends;
 use crate::peer_transport::messages::PeerStatus;
 use crate::peer_transport::metrics::CallerMetrics;

@@ -2,15 +2,15 @@
 
 use axum::body::Body;
 use bytes::Bytes;
+use castd_storage::cluster::{ClusterState, MemberInfo};
+use castd_storage::mixed::EtcdRelease;
+use castd_storage::{ClusterId, MemberId};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 
-use crate::cluster::{ClusterState, MemberInfo};
-use crate::mixed::EtcdRelease;
 use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::settings::PeerSettings;
 use crate::peer_transport::wire::Refusal;
-use crate::{ClusterId, MemberId};
 
 /// Header with castd's version. A peer that does not send it runs etcd.
 pub const CASTD_VERSION_HEADER: HeaderName = HeaderName::from_static("x-castd-version");

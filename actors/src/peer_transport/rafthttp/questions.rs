@@ -9,6 +9,9 @@ use castd_proto::castdpb::{Answer, Question, answer, question};
 use castd_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
+use castd_storage::auth::Secret;
+use castd_storage::mixed::{EtcdRelease, Program};
+use castd_storage::{Error, MemberId};
 use futures_util::future::try_join_all;
 use http::header::AUTHORIZATION;
 use http::{Method, Request, Response, StatusCode};
@@ -18,10 +21,6 @@ use tokio::time::timeout;
 
 use super::client::Client;
 use super::protocol::request;
-use crate::MemberId;
-use crate::auth::Secret;
-use crate::framework::Error;
-use crate::mixed::{EtcdRelease, Program};
 use crate::peer_transport::ask::AskError;
 use crate::peer_transport::link::context::PendingQuestion;
 use crate::peer_transport::wire::{ASK_PATH, from_answer_to};

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use castd_storage::etcd::StreamKind;
+use castd_storage::mixed::Program;
 use raft::eraftpb::MessageType;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::etcd::StreamKind;
-use crate::mixed::Program;
 use crate::peer_transport::link::queue::{
     BULK_QUEUE, Lane, LaneReceiver, LaneSender, count_appends, lane_queue,
 };

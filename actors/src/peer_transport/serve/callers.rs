@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use castd_storage::MemberId;
 use tokio::sync::oneshot;
 
-use crate::MemberId;
 use crate::peer_transport::connect::dialer::Socket;
 use crate::peer_transport::messages::{CallerEvent, CallerStream};
 

@@ -9,6 +9,7 @@ use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use bytes::Bytes;
 use castd_proto::castdpb::Parcel;
+use castd_storage::MemberId;
 use http::{HeaderMap, StatusCode};
 use hyper_util::rt::TokioIo;
 use prost::Message;
@@ -17,7 +18,6 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use super::service::PeerService;
-use crate::MemberId;
 use crate::peer_transport::messages::CallerEvent;
 use crate::peer_transport::settings::FRAME_BYTES_MAX;
 use crate::peer_transport::snapshot::parts::PART_BYTES_MAX;

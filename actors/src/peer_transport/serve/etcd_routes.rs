@@ -14,6 +14,10 @@ use castd_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     ResponseHeader,
 };
+use castd_storage::etcd::StreamKind;
+use castd_storage::mixed::{EtcdRelease, Program};
+use castd_storage::v2::format_time;
+use castd_storage::{Error, MemberId};
 use futures_util::StreamExt;
 use http::{HeaderMap, StatusCode};
 use prost::Message as _;
@@ -24,10 +28,6 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::castd_routes::{Failure, bad_request};
 use super::service::{Inner, PeerService};
-use crate::MemberId;
-use crate::etcd::StreamKind;
-use crate::framework::Error;
-use crate::mixed::{EtcdRelease, Program};
 use crate::peer_transport::messages::{EtcdStream, Notice, PeerMessage};
 use crate::peer_transport::rafthttp::intake::Intake;
 use crate::peer_transport::rafthttp::protocol::{
@@ -39,7 +39,6 @@ use crate::peer_transport::rafthttp::questions::{
 };
 use crate::peer_transport::snapshot::receiver::{Format, IncomingSnapshot};
 use crate::peer_transport::wire::{Refusal, claimed_key_budget, split_urls};
-use crate::v2::format_time;
 
 /// This response header tells an nginx proxy to forward a stream's data immediately, without
 /// buffering.

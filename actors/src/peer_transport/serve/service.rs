@@ -10,6 +10,8 @@ use castd_proto::castdpb::peer_server::{Peer, PeerServer};
 use castd_proto::castdpb::{
     Answer, Delivered, Parcel, Question, SnapshotPiece, SnapshotReceived, question,
 };
+use castd_storage::mvcc::View;
+use castd_storage::{ClusterId, Error, EtcdVersion, MemberId, Term};
 use futures_util::Stream;
 use futures_util::future::BoxFuture;
 use futures_util::stream;
@@ -23,8 +25,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tower::util::MapRequestLayer;
 
 use super::arrivals::Arrivals;
-use crate::framework::{Error, Mailbox, Published};
-use crate::mvcc::View;
+use crate::framework::{Mailbox, Published};
 use crate::peer_transport::link::queue::count_appends;
 use crate::peer_transport::link::stall::REPORT_INTERVAL;
 use crate::peer_transport::messages::{CallerEvent, CallerStream, Notice, PeerMessage, PeerStatus};
@@ -37,7 +38,6 @@ use crate::peer_transport::wire::{
     to_answer,
 };
 use crate::raft_node::{RaftInbound, SnapshotHold};
-use crate::{ClusterId, EtcdVersion, MemberId, Term};
 
 /// Maximum number of callback requests that can be queued on one stream. Such a request asks the
 /// peer to open a connection to this member. Each of a link's three lanes needs one such

@@ -9,6 +9,11 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use castd_proto::castdpb::{SnapshotPiece, snapshot_piece};
+use castd_storage::damage::Damage;
+use castd_storage::etcd::{StreamKind, write_snapshot};
+use castd_storage::mixed::{Program, check_snapshot};
+use castd_storage::snapshot::Export;
+use castd_storage::{Error, EtcdVersion, LogIndex, MemberId};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, Stream, StreamExt};
 use raft::eraftpb::Message;
@@ -18,10 +23,7 @@ use tonic::Code;
 
 use super::connection::{CastdConnection, EtcdConnection};
 use super::pace::PaceRequest;
-use crate::damage::Damage;
-use crate::etcd::{StreamKind, write_snapshot};
-use crate::framework::{Error, Mailbox, SendError, timer_now};
-use crate::mixed::{Program, check_snapshot};
+use crate::framework::{Mailbox, SendError, timer_now};
 use crate::mvcc::MvccHandle;
 use crate::peer_transport::connect::connector::{Connection, Connector};
 use crate::peer_transport::connect::error::LinkError;
@@ -29,9 +31,7 @@ use crate::peer_transport::connect::ways::Ending;
 use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::rafthttp::post_snapshot;
 use crate::raft_node::RaftInbound;
-use crate::snapshot::Export;
 use crate::storage_monitor::FailureReporter;
-use crate::{EtcdVersion, LogIndex, MemberId};
 
 /// A snapshot is sent in pieces of this size. The pieces are small, so that the rate limit delays
 /// each piece only briefly.

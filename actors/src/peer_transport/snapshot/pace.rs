@@ -11,11 +11,11 @@
 
 use std::time::{Duration, Instant};
 
+use castd_storage::LogIndex;
 use raft::eraftpb::Message;
 use tokio::sync::oneshot;
 
 use super::token_bucket::TokenBucket;
-use crate::LogIndex;
 
 /// The minimum time between two adjustments of the snapshot rate limit.
 const STEP: Duration = Duration::from_millis(50);

@@ -9,6 +9,7 @@ use std::pin::pin;
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
+use castd_storage::MemberId;
 use futures_util::{Stream, StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -16,7 +17,6 @@ use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::MemberId;
 use crate::peer_transport::connect::dialer::{HttpConnection, Timeouts};
 use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::link::context::LinkContext;

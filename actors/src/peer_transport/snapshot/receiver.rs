@@ -3,6 +3,9 @@
 use axum::body::Body;
 use bytes::Bytes;
 use castd_proto::castdpb::{SnapshotPiece, snapshot_piece};
+use castd_storage::etcd::{DatabaseReceiver, EtcdError, FrameDecoder, StreamKind};
+use castd_storage::snapshot::{ReceivedSnapshot, SnapshotError, SnapshotReceiver};
+use castd_storage::{ClusterId, LogIndex, MemberId, Term};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use raft::eraftpb::{Message, MessageType};
@@ -10,10 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use crate::etcd::{DatabaseReceiver, EtcdError, FrameDecoder, StreamKind};
 use crate::peer_transport::settings::PeerSettings;
-use crate::snapshot::{ReceivedSnapshot, SnapshotError, SnapshotReceiver};
-use crate::{ClusterId, LogIndex, MemberId, Term};
 
 /// Maximum number of received pieces that wait for the builder, the thread that builds the state.
 const PIECES_AHEAD: usize = 4;

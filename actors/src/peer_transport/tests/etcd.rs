@@ -1,10 +1,10 @@
 //! Links to a peer that runs etcd.
 
 use axum::Router;
+use castd_storage::mixed::{EtcdRelease, Program};
 use http::StatusCode;
 
 use super::*;
-use crate::mixed::{EtcdRelease, Program};
 
 /// Answers each request with 404 and etcd's headers, as etcd does while it shuts down.
 async fn serve_as_stopping_etcd(mut listener: Listener, version: Published<&'static str>) {

@@ -23,6 +23,12 @@ use actix::{Actor, Addr};
 use bytes::Bytes;
 use castd_proto::castdpb::peer_client::PeerClient;
 use castd_proto::castdpb::{Answer, Question};
+use castd_storage::cluster::{ClusterState, MemberInfo};
+use castd_storage::damage::Damage;
+use castd_storage::mvcc::{Store, View};
+use castd_storage::snapshot::Export;
+use castd_storage::wal::Identity;
+use castd_storage::{ClusterId, Error, LogIndex, MemberId, Term};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -37,16 +43,8 @@ use self::network::{Listener, dial, listen};
 use self::relay::{Mode, Relay};
 use super::http2::{STREAM_WINDOW_BYTES, SilenceLimits, SilenceTimeout, called_timeouts};
 use super::*;
-use crate::cluster::{ClusterState, MemberInfo};
-use crate::damage::Damage;
-use crate::framework::{
-    Driver, Error, Inbox, Mailbox, MailboxRegistry, Published, Publisher, Runtime,
-};
-use crate::mvcc::{Store, View};
+use crate::framework::{Driver, Inbox, Mailbox, MailboxRegistry, Published, Publisher, Runtime};
 use crate::raft_node::RaftInbound;
-use crate::snapshot::Export;
-use crate::wal_writer::Identity;
-use crate::{ClusterId, LogIndex, MemberId, Term};
 
 const CLUSTER_ID: ClusterId = ClusterId::new(0xc1);
 const OTHER_CLUSTER_ID: ClusterId = ClusterId::new(0xdead);

@@ -4,6 +4,8 @@ use std::time::Instant;
 
 use castd_proto::castdpb::{SnapshotPiece, snapshot_piece};
 use castd_proto::etcdserverpb::PutRequest;
+use castd_storage::auth::Access;
+use castd_storage::mvcc::{Origin, StoreMeta};
 use futures_util::stream;
 use raft::eraftpb::{Snapshot, SnapshotMetadata};
 use tonic::Code;
@@ -11,8 +13,6 @@ use tonic::Code;
 use super::super::wire::CallMetadata;
 use super::relay::Mode;
 use super::*;
-use crate::auth::Access;
-use crate::mvcc::{Origin, StoreMeta};
 
 /// The data of a state machine at log index 50, with `kib` KiB of pseudorandom values.
 pub(super) fn state(kib: usize) -> Box<Export> {

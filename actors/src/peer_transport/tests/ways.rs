@@ -1,10 +1,10 @@
 //! Tests of links on network paths that block HTTP/2 or large packets.
 
 use castd_proto::castdpb::{answer, question};
+use castd_storage::mixed::Program;
 
 use super::relay::Mode;
 use super::*;
-use crate::mixed::Program;
 
 /// Waits until both of the member's lanes (its connections for urgent and for bulk messages) have
 /// reported that they use the protocol `wanted`.

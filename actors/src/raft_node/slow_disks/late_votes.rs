@@ -5,14 +5,13 @@
 //! pre-vote changes neither the term, the vote nor the log. So the member can become a candidate
 //! again, as if its timeout had been longer.
 
+use castd_storage::{InjectedFault, MemberId, Term, is_injected};
 use raft::eraftpb::Message;
 use raft::{Raft, RawNode, StateRole};
 
-use crate::framework::{InjectedFault, is_injected};
 use crate::raft_node::internals;
 use crate::raft_node::log_store::LogStore;
 use crate::raft_node::typed::TypedRaft;
-use crate::{MemberId, Term};
 
 /// An election of this member that is not decided.
 #[derive(Debug)]

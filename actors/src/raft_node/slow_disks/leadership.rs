@@ -6,17 +6,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castd_storage::{InjectedFault, LogIndex, MemberId, Term, is_injected};
 use raft::{ProgressState, Raft, RawNode, StateRole};
 
 use super::pace::Pace;
-use crate::framework::{InjectedFault, is_injected};
 use crate::raft_node::elections::successors;
 use crate::raft_node::internals;
 use crate::raft_node::log_store::LogStore;
 use crate::raft_node::tick::{Tick, Ticks};
 use crate::raft_node::typed::TypedRaft;
 use crate::raft_node::voters::voters;
-use crate::{LogIndex, MemberId, Term};
 
 /// A disk counts as faster if this many of its syncs fit into the leader's wait.
 const FASTER_FACTOR: u64 = 3;

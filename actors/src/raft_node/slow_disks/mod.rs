@@ -22,6 +22,7 @@ mod pace;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castd_storage::{LogIndex, MemberId};
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, Raft, RawNode, StateRole};
 
@@ -36,7 +37,6 @@ use super::settings::RaftSettings;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
 use super::voters::voters;
-use crate::{LogIndex, MemberId};
 
 #[derive(Debug)]
 pub(super) struct SlowDisks {

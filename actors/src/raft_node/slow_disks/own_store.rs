@@ -1,6 +1,7 @@
 //! Times this member's store. With `--wal-dir`, the store's disk can hang while the log's disk
 //! works. The member then takes entries until its backlog is full. If it leads, all writes stop.
 
+use castd_storage::{LogIndex, MemberId};
 use raft::Raft;
 
 use super::pace::Pace;
@@ -8,7 +9,6 @@ use crate::raft_node::log_store::LogStore;
 use crate::raft_node::settings::RaftSettings;
 use crate::raft_node::tick::Ticks;
 use crate::raft_node::typed::TypedRaft;
-use crate::{LogIndex, MemberId};
 
 /// What RaftCore knows about the store in one tick.
 #[derive(Clone, Copy, Debug)]

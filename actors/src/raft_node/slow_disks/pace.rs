@@ -1,7 +1,8 @@
 //! Measures how long a log index takes to advance. For the last durable index of a member, this is
 //! the time of one sync.
 
-use crate::LogIndex;
+use castd_storage::LogIndex;
+
 use crate::raft_node::tick::Ticks;
 
 #[derive(Clone, Copy, Debug, Default)]

@@ -6,6 +6,9 @@ mod cluster;
 use bytes::Bytes;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{PutRequest, RequestHeader};
+use castd_storage::log_entry::encode_request;
+use castd_storage::mvcc::Applied;
+use castd_storage::{EntryId, Error, LogIndex, MemberId, Term};
 use raft::eraftpb::{ConfState, HardState};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
@@ -13,10 +16,7 @@ use super::{
     APPEND_WINDOW, COMMIT_WINDOW, Effects, LogStore, Propose, RaftCompletion, RaftCore,
     RaftMessage, RaftSettings, ReadReply, Ticks,
 };
-use crate::framework::Error;
-use crate::log_entry::encode_request;
-use crate::mvcc::{Applied, Reply};
-use crate::{EntryId, LogIndex, MemberId, Term};
+use crate::mvcc::Reply;
 
 /// The id of the tested member, as the plain integer that raft-rs and protobuf use.
 pub(super) const ME: u64 = 7;

@@ -8,10 +8,10 @@ mod table;
 mod tests;
 mod tree;
 
+use castd_storage::KeyRange;
+
 use table::KeyTable;
 use tree::{Bounds, IntervalTree};
-
-use crate::mvcc::KeyRange;
 
 /// Maps key ranges to ids that the caller chooses.
 ///

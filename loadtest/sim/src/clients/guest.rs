@@ -2,7 +2,6 @@
 //! read and write exactly what is permitted.
 
 use bytes::Bytes;
-use castd_actors::Error;
 use castd_check::{FIRST_LEASE_KEY, Key, Recording};
 use castd_proto::authpb::permission::Type;
 use castd_proto::authpb::{Permission, UserAddOptions};
@@ -13,6 +12,7 @@ use castd_proto::etcdserverpb::{
     AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
     AuthUserRevokeRoleRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
+use castd_storage::Error;
 use rand::RngExt;
 
 use super::Client;

@@ -1,8 +1,8 @@
 //! A client that reads keys at old, compacted and future revisions.
 
-use castd_actors::Error;
 use castd_check::{Key, RangeRead, Recording};
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use castd_storage::Error;
 use rand::RngExt;
 
 use super::Client;

@@ -1,6 +1,5 @@
 //! A client that reads and writes a few keys, one request at a time.
 
-use castd_actors::{Applied, Error, Outcome};
 use castd_check::{
     Input, Key, Kv, NEVER, Operation, Output, RangeRead, Recording, Records, Seen, Value,
 };
@@ -13,6 +12,8 @@ use castd_proto::etcdserverpb::{
     TxnResponse,
 };
 use castd_proto::mvccpb::KeyValue;
+use castd_storage::Error;
+use castd_storage::mvcc::{Applied, Outcome};
 use rand::RngExt;
 
 use super::Client;

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use castd_actors::Outcome;
 use castd_check::{FIRST_LEASE_KEY, Key, LeaseRecord, Recording};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
+use castd_storage::mvcc::Outcome;
 use rand::RngExt;
 
 use super::{Client, lease_id};

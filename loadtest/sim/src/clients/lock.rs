@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use castd_actors::Outcome;
 use castd_check::{FIRST_LEASE_KEY, Key, LockHold, Recording};
 use castd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -12,6 +11,7 @@ use castd_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp,
     TxnRequest,
 };
+use castd_storage::mvcc::Outcome;
 use rand::RngExt;
 
 use super::{Client, lease_id};

@@ -1,13 +1,13 @@
 //! A client that compacts, defragments, transfers the leadership, and raises the NOSPACE alarm,
 //! under which puts must fail.
 
-use castd_actors::Error;
 use castd_check::{FIRST_LEASE_KEY, Key, Recording};
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, PutRequest,
 };
+use castd_storage::Error;
 use rand::RngExt;
 
 use super::Client;

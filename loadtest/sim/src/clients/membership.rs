@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castd_actors::cluster::MemberChange;
-use castd_actors::{ClusterState, MemberId};
 use castd_check::Recording;
+use castd_storage::MemberId;
+use castd_storage::cluster::{ClusterState, MemberChange};
 use rand::RngExt;
 
 use super::Client;

@@ -1,10 +1,10 @@
 //! The client of the lasting faults. It writes and renews a lease at a steady pace, without waiting
 //! for responses. It abandons a second lease, and may make one membership change.
 
-use castd_actors::cluster::MemberChange;
 use castd_check::Recording;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest};
+use castd_storage::cluster::MemberChange;
 
 use super::{Client, lease_id};
 use crate::request::{CallId, Failure, Reply, Request};

@@ -10,7 +10,7 @@ mod schedule;
 use std::collections::BTreeSet;
 
 use castd_actors::framework::request_timeout;
-use castd_actors::{LogIndex, Term};
+use castd_storage::{LogIndex, Term};
 use rand::RngExt;
 use rand::rngs::StdRng;
 

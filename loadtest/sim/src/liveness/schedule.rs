@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castd_actors::MemberId;
-use castd_actors::cluster::MemberChange;
+use castd_storage::MemberId;
+use castd_storage::cluster::MemberChange;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;

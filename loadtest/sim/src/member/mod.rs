@@ -4,11 +4,11 @@ mod process;
 mod turns;
 mod wal_queue;
 
-use castd_actors::Identity;
 use castd_actors::actor_system::InitialState;
 use castd_actors::lease_manager::LeaseSettings;
-use castd_actors::sim::SimDisk;
 use castd_proto::etcdserverpb::PutRequest;
+use castd_storage::sim::SimDisk;
+use castd_storage::wal::Identity;
 
 pub(crate) use process::{
     ActorKind, ELECTION, ExitReason, HEARTBEAT, HashChecks, MemberConfig, Process,

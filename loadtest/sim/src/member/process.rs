@@ -9,7 +9,6 @@ use castd_actors::actor_system::{
     WalToRaft, assemble,
 };
 use castd_actors::apply_loop::ApplyLoop;
-use castd_actors::auth::Access;
 use castd_actors::checkpointer::CheckpointWriter;
 use castd_actors::cluster_monitor::{ClusterMonitor, MonitorSettings};
 use castd_actors::compactor::{AutoCompaction, Compactor, ScrubPace};
@@ -20,6 +19,7 @@ use castd_actors::raft_node::RaftNode;
 use castd_actors::storage_monitor::{StorageExit, StorageMonitor, StorageSettings};
 use castd_actors::wal_writer::WalWriter;
 use castd_actors::watch_hub::WatchHub;
+use castd_storage::auth::Access;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 

@@ -4,10 +4,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use castd_actors::auth::Access;
-use castd_actors::cluster::MemberChange;
 use castd_actors::watch_hub::StreamRequest;
-use castd_actors::{Chunk, Error, MemberId, Outcome, WatchStreamHandle};
+use castd_actors::{Chunk, WatchStreamHandle};
 use castd_check::Recording;
 use castd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -19,6 +17,10 @@ use castd_proto::etcdserverpb::{
 };
 use castd_proto::mvccpb::KeyValue;
 use castd_proto::mvccpb::event::EventType;
+use castd_storage::auth::Access;
+use castd_storage::cluster::MemberChange;
+use castd_storage::mvcc::Outcome;
+use castd_storage::{Error, MemberId};
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::mpsc::error::TryRecvError;
 

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use castd_actors::sim::DirLoss;
+use castd_storage::sim::DirLoss;
 
 use crate::member::HashChecks;
 use crate::time::{MS, Nanos, SECOND};

@@ -10,8 +10,9 @@ use castd_actors::cluster_monitor::Quarantine;
 use castd_actors::compactor::AutoCompaction;
 use castd_actors::mvcc::CheckpointPolicy;
 use castd_actors::raft_node::RaftInbound;
-use castd_actors::{ClusterState, EntryId, LogIndex, MemberId, Term};
 use castd_proto::etcdserverpb::PutRequest;
+use castd_storage::cluster::ClusterState;
+use castd_storage::{EntryId, LogIndex, MemberId, Term};
 use prost::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeV2, Entry, EntryType, Message, MessageType};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use castd_actors::Error;
+use castd_storage::Error;
 use rand::RngExt;
 
 use super::World;

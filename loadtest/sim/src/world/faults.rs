@@ -1,7 +1,8 @@
 //! Applies faults to the world.
 
 use castd_actors::raft_node::LogStore;
-use castd_actors::sim::{self, DirLoss, SimDisk};
+use castd_actors::sim;
+use castd_storage::sim::{DirLoss, SimDisk};
 use raft::Storage;
 use rand::RngExt;
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use castd_actors::MemberId;
 use castd_actors::peer_transport::PeerStatus;
 use castd_actors::raft_node::RaftInbound;
+use castd_storage::MemberId;
 use rand::RngExt;
 
 use super::World;

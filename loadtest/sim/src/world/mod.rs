@@ -16,7 +16,9 @@ mod voter_crash;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use castd_actors::actor_system::InitialState;
-use castd_actors::{ClusterId, ClusterState, Identity, MemberId, MemberInfo};
+use castd_storage::cluster::{ClusterState, MemberInfo};
+use castd_storage::wal::Identity;
+use castd_storage::{ClusterId, MemberId};
 use rand::RngExt;
 
 use self::calls::Calls;

@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castd_actors::cluster_monitor::ComparedPeers;
-use castd_actors::mvcc::{Record, Revision};
-use castd_actors::{ClusterState, EtcdVersion, LogIndex, Term};
 use castd_check::{Event, FIRST_LEASE_KEY, Fingerprint, Kv, Problem, Value};
 use castd_proto::etcdserverpb::AlarmType;
+use castd_storage::cluster::ClusterState;
+use castd_storage::mvcc::Record;
+use castd_storage::{EtcdVersion, LogIndex, Revision, Term};
 use raft::eraftpb::{Message, MessageType};
 
 use super::World;

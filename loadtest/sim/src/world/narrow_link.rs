@@ -1,7 +1,7 @@
 //! A member that is far behind, on a link where catching up takes long. Simulated stores are tiny,
 //! so the link has a time for the whole backlog instead of a bandwidth.
 
-use castd_actors::{LogIndex, Term};
+use castd_storage::{LogIndex, Term};
 use raft::eraftpb::{Message, MessageType};
 
 use crate::time::Nanos;

@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use castd_actors::sim::DirLoss;
+use castd_storage::sim::DirLoss;
 use rand::RngExt;
 
 use super::World;

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use castd_actors::MemberId;
+use castd_storage::MemberId;
 
 use super::World;
 use super::events::Event;

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_actors::Error;
 use castd_actors::watch_hub::CreatedRevision;
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
+use castd_storage::Error;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture, ready};
 use smallvec::SmallVec;

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{PutRequest, RequestHeader};
+use castd_storage::log_entry::encode_request;
+use castd_storage::mvcc::Applied;
+use castd_storage::{Error, MemberId};
 use raft::eraftpb::{ConfChange, ConfChangeType};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::{Sim, conf_change};
-use crate::MemberId;
-use crate::framework::Error;
-use crate::log_entry::encode_request;
-use crate::mvcc::{Applied, Reply};
+use crate::mvcc::Reply;
 use crate::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
 
 type Response<T> = oneshot::Receiver<Result<T, Error>>;

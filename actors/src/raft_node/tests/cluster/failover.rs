@@ -1,12 +1,11 @@
 //! Tests in which members are told that their leader is gone. The report may be true or false.
 
+use castd_storage::{Error, MemberId};
 use raft::eraftpb::{Message, MessageType};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::{ELECTION_TICKS, RaftInbound, Sim};
-use crate::MemberId;
-use crate::framework::Error;
 use crate::raft_node::RaftMessage;
 
 impl Sim {

@@ -1,9 +1,9 @@
 //! Clusters in which one member cannot keep up.
 
+use castd_storage::MemberId;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{BACKLOG_BYTES_MAX, Sim};
-use crate::MemberId;
 
 const VALUE_BYTES: usize = 4 << 10;
 

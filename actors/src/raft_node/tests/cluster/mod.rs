@@ -18,6 +18,8 @@ mod storage;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use castd_storage::cluster::{MemberChange, MemberInfo};
+use castd_storage::{LogIndex, MemberId, Term};
 use raft::eraftpb::{ConfChange, ConfChangeType, Message, MessageType};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -25,12 +27,10 @@ use rand::rngs::StdRng;
 use self::clients::Clients;
 use self::narrow_links::NarrowLink;
 use self::storage::{ApplyTask, Disk, State, Write};
-use crate::cluster::{MemberChange, MemberInfo};
 use crate::raft_node::SnapshotHold;
 use crate::raft_node::{
     Effects, LogStore, RaftCompletion, RaftCore, RaftInbound, RaftSettings, RaftStatus, Ticks,
 };
-use crate::{LogIndex, MemberId, Term};
 
 pub(super) const ELECTION_TICKS: usize = 10;
 const REQUEST_TIMEOUT_TICKS: u64 = 70;
@@ -487,5 +487,5 @@ fn conf_change(kind: ConfChangeType, member_id: u64) -> ConfChange {
         ConfChangeType::RemoveNode => MemberChange::Remove { id },
         _ => MemberChange::Add { member, max_learners: 0 },
     };
-    crate::log_entry::conf_change(0, &change)
+    castd_storage::log_entry::conf_change(0, &change)
 }

@@ -1,9 +1,9 @@
 //! Clusters with at most one fault at a time.
 
+use castd_storage::Error;
 use raft::eraftpb::{ConfChangeType, Message, MessageType};
 
 use super::{ELECTION_TICKS, REQUEST_TIMEOUT_TICKS, Sim};
-use crate::framework::Error;
 use crate::raft_node::APPEND_WINDOW;
 
 #[test]

@@ -8,11 +8,11 @@
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use castd_storage::MemberId;
 use raft::eraftpb::{ConfChangeType, ConfState};
 
 use super::narrow_links::NarrowLink;
 use super::{Options, Sim};
-use crate::MemberId;
 use crate::raft_node::RaftInbound;
 
 /// Short logs and timeouts make each sequence cheap.

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use castd_storage::MemberId;
 use raft::StateRole;
 use raft::eraftpb::{ConfChangeType, MessageType};
 
 use super::storage::Write;
 use super::{ELECTION_TICKS, STALL_TICKS, Sim, settled};
-use crate::MemberId;
 use crate::raft_node::RaftInbound;
 use crate::raft_node::flow_control::APPEND_WINDOW;
 

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
+use castd_storage::log_entry::decode_request;
+use castd_storage::mvcc::{Applied, Outcome};
+use castd_storage::wal::{Append, SnapshotMarker};
+use castd_storage::{EntryId, LogIndex, Term};
 use prost::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState};
 
 use super::{Sim, conf_change};
 use crate::apply_loop::{Committed, CommittedEntry};
-use crate::log_entry::decode_request;
-use crate::mvcc::{Applied, Outcome};
 use crate::raft_node::{AcceptedSnapshot, LogStore, RaftCompletion};
-use crate::wal_writer::{Append, SnapshotMarker};
-use crate::{EntryId, LogIndex, Term};
 
 /// The state machine: the ids of all writes, and the membership.
 #[derive(Clone, Debug, Default)]

@@ -6,11 +6,11 @@ mod watch;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use castd_actors::auth::Access;
 use castd_actors::watch_hub::StreamRequest;
 use castd_actors::{Chunk, WatchStreamHandle};
 use castd_check::{Key, Recording, WatchSession};
 use castd_proto::etcdserverpb::WatchResponse;
+use castd_storage::auth::Access;
 use rand::RngExt;
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::mpsc::error::TryRecvError;
