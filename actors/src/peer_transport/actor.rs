@@ -16,6 +16,8 @@ use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{oneshot, watch};
 use tonic::service::Routes;
 
+use super::grpc::callers::Callers;
+use super::grpc::service::PeerService;
 use super::link::actor::{self as link, LinkHandle};
 use super::link::context::{LinkContext, LossReporter, PendingQuestion};
 use super::link::directions::Blocked;
@@ -23,8 +25,6 @@ use super::link::queue::{Lane, LaneSender};
 use super::messages::{CallerEvent, CallerMessage, EtcdStream, Notice, PeerMessage, PeerStatus};
 use super::metrics::PeerMetrics;
 use super::reachability::{Effect, OpenStreams, Reachability};
-use super::serve::callers::Callers;
-use super::serve::service::PeerService;
 use super::settings::PeerSettings;
 use super::snapshot::lane::{OutgoingSnapshot, SnapshotSource};
 use super::snapshot::pace::{PaceRequest, SnapshotPace};

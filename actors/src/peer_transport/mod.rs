@@ -22,7 +22,7 @@
 //!
 //! All lanes connect by the same rules (see `connect`). A lane uses one of these connections:
 //!
-//! - gRPC on a connection that this member dials;
+//! - gRPC (see `grpc`) on a connection that this member dials;
 //! - gRPC on a connection that the peer opens (a *callback*);
 //! - etcd's protocol (see `rafthttp`), which is the only choice if the peer runs etcd.
 //!
@@ -39,12 +39,12 @@
 mod actor;
 mod ask;
 mod connect;
+mod grpc;
 mod link;
 mod messages;
 mod metrics;
 mod rafthttp;
 mod reachability;
-mod serve;
 mod settings;
 mod snapshot;
 #[cfg(test)]
@@ -57,11 +57,11 @@ pub use actor::{PeerEdges, PeerTransport};
 pub(crate) use ask::ask_peer;
 pub use connect::dialer::{Dialer, HttpConnection};
 pub use connect::http2;
+pub use grpc::service::{PeerService, QuestionHandler, ServiceEdges};
 pub use link::queue::Lane;
 pub use messages::{CallerMessage, EtcdStream, Notice, PeerMessage, PeerStatus, Protocol};
 pub use metrics::PeerMetrics;
 pub use rafthttp::{CASTD_VERSION_HEADER, hash_answer, hash_request, peer_error};
-pub use serve::service::{PeerService, QuestionHandler, ServiceEdges};
 pub use settings::{BackoffLimits, EtcdLimits, PeerSettings, SILENCE_TIMEOUT};
 pub use snapshot::lane::SnapshotSource;
 pub(crate) use snapshot::lane::StoreSnapshots;

@@ -30,7 +30,7 @@ const STREAM: &str = "castd-stream";
 
 pub(super) const CALLBACK_PATH: &str = "/castd/callback";
 /// The HTTP/1.1 upgrade headers that open a callback. A callback is a connection that a member
-/// opens on behalf of a peer that cannot dial that member; see `connect::callback`.
+/// opens on behalf of a peer that cannot dial that member; see `grpc::callback`.
 pub(super) const CALLBACK_HEADERS: [(HeaderName, HeaderValue); 2] = [
     (CONNECTION, HeaderValue::from_static("upgrade")),
     (UPGRADE, HeaderValue::from_static("castd-callback")),

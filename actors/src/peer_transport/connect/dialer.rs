@@ -148,7 +148,7 @@ fn authority(url: &str) -> &str {
 /// The value of the `Host` header: the `host:port` of `url`, without the zone of an IPv6 address.
 /// For example, `[fe80::1%eth0]:2380` becomes `[fe80::1]:2380`. The zone names a local network
 /// interface, so it means nothing to the server.
-pub(super) fn host_header(url: &str) -> String {
+pub(crate) fn host_header(url: &str) -> String {
     let authority = authority(url);
     if let Some(zone_start) = authority.find('%')
         && let Some(zone_end) = authority.rfind(']')

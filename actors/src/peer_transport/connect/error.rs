@@ -99,7 +99,7 @@ impl LinkError {
 }
 
 /// The error's message, followed by the messages of its causes.
-pub(super) fn reason(error: &dyn std::error::Error) -> String {
+pub(crate) fn reason(error: &dyn std::error::Error) -> String {
     with_causes(error.to_string(), error)
 }
 

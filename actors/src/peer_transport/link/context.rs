@@ -147,7 +147,7 @@ impl Drop for PendingQuestion {
 
 /// Waits for the next request that must be sent to the peer. Waits forever if the queue is closed,
 /// or if `questions` is `None`, as it is for the bulk lane.
-pub(super) async fn next_question(
+pub(crate) async fn next_question(
     questions: Option<&mut mpsc::Receiver<PendingQuestion>>,
 ) -> PendingQuestion {
     if let Some(questions) = questions

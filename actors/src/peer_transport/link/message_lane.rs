@@ -12,13 +12,13 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::context::{LinkContext, PendingQuestion, next_question};
-use super::grpc_stream::GrpcStream;
 use super::queue::{Lane, LaneReceiver};
 use crate::framework::{Throttle, timer_now};
-use crate::peer_transport::connect::callback::Callbacks;
 use crate::peer_transport::connect::connector::{Connection, Connector, DialFailure};
 use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::connect::ways::{Attempt, Ending, Outage, Way};
+use crate::peer_transport::grpc::callback::Callbacks;
+use crate::peer_transport::grpc::stream::GrpcStream;
 use crate::peer_transport::messages::{Notice, Protocol};
 use crate::peer_transport::rafthttp::Http1Connection;
 

@@ -6,7 +6,6 @@
 //! | `actor` | the link's actor, which owns the three lanes; PeerTransport holds its handle |
 //! | `queue` | the lanes, and the queues of their messages |
 //! | `message_lane` | runs the urgent lane and the bulk lane, with either protocol |
-//! | `grpc_stream` | a lane's connection over HTTP/2 |
 //! | `stall` | notices that a stream of entries is stuck |
 //! | `lane_states` | decides whether the link is down because entries do not get through |
 //! | `directions` | which of the two members can connect to the other |
@@ -14,7 +13,6 @@
 pub(super) mod actor;
 pub(super) mod context;
 pub(super) mod directions;
-mod grpc_stream;
 pub(super) mod lane_states;
 mod message_lane;
 pub(super) mod queue;

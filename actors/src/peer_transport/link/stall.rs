@@ -36,7 +36,7 @@ const GAP_TICKS_MIN: u32 = 3;
 
 /// Why a stream has delivered no bytes for the whole read timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stall {
+pub(crate) enum Stall {
     /// The receiver's small status reports kept arriving, so the network loses only large packets.
     Stuck,
     /// The receiver's small status reports were interrupted too, so the network had an outage.
@@ -49,7 +49,7 @@ pub(super) enum Stall {
 /// paused, and so writes nothing, the whole pause counts as only one tick. A report that bytes have
 /// arrived resets all fields.
 #[derive(Debug, Default)]
-pub(super) struct StallDetector {
+pub(crate) struct StallDetector {
     starved_reports: u32,
     ticks: u32,
     last_report_tick: u32,
@@ -59,7 +59,7 @@ pub(super) struct StallDetector {
 impl StallDetector {
     /// Records one report of the receiver. `is_starved` means that the receiver has waited for
     /// bytes, and none arrived.
-    pub(super) fn report(&mut self, is_starved: bool) {
+    pub(crate) fn report(&mut self, is_starved: bool) {
         if is_starved {
             self.starved_reports += 1;
             let ticks_since_last_report = self.ticks - self.last_report_tick;
@@ -72,7 +72,7 @@ impl StallDetector {
 
     /// Counts one tick. Must be called once in each [`REPORT_INTERVAL`]. If no bytes have reached
     /// the receiver for the duration `limit`, returns the cause of the stall.
-    pub(super) fn tick(&mut self, limit: Duration) -> Option<Stall> {
+    pub(crate) fn tick(&mut self, limit: Duration) -> Option<Stall> {
         self.ticks = self.ticks.saturating_add(1);
         let time_without_bytes = REPORT_INTERVAL * self.ticks;
         let is_stalled = self.starved_reports >= REPORTS_MIN && time_without_bytes >= limit;

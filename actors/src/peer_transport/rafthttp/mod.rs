@@ -18,15 +18,15 @@
 //! | `intake` | passes the peer's messages to raft |
 //! | `client` | requests to the peer, on a limited number of connections |
 //! | `questions` | requests about leases, learner promotions and hashes |
+//! | `routes` | serves the requests of the peer |
 //! | `protocol` | headers, and reasons to refuse a peer |
-//!
-//! The routes that etcd calls are in `serve`.
 
 mod client;
 mod connection;
 pub(super) mod intake;
 pub(super) mod protocol;
 pub(super) mod questions;
+mod routes;
 mod slots;
 mod streams;
 

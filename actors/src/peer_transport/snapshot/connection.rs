@@ -7,12 +7,12 @@ use http::StatusCode;
 use prost::Message as _;
 use tonic::transport::Channel;
 
-use super::parts::PartSender;
 use crate::peer_transport::connect::connector::Connection;
 use crate::peer_transport::connect::dialer::{HttpConnection, within};
 use crate::peer_transport::connect::error::LinkError;
-use crate::peer_transport::connect::grpc;
 use crate::peer_transport::connect::ways::{Attempt, Way};
+use crate::peer_transport::grpc::channel;
+use crate::peer_transport::grpc::snapshot_parts::PartSender;
 use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::rafthttp;
 use crate::peer_transport::rafthttp::protocol::add_headers;
@@ -40,7 +40,8 @@ impl Connection for CastdConnection {
             // Any other kind of connection uses gRPC, whether this member or the peer opens it.
             let request = context.call_metadata.request(info);
             let call = |mut client: PeerClient<Channel>| async move { client.ask(request).await };
-            let connecting = grpc::connect(context, attempt, context.settings.snapshot_stall, call);
+            let connecting =
+                channel::connect(context, attempt, context.settings.snapshot_stall, call);
             let (client, _answer) = connecting.await?;
             return Ok(Self::Grpc(client));
         };

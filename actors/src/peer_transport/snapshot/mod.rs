@@ -3,6 +3,5 @@
 mod connection;
 pub(super) mod lane;
 pub(super) mod pace;
-pub(super) mod parts;
 pub(super) mod receiver;
 mod token_bucket;

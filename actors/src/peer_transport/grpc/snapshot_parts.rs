@@ -28,17 +28,17 @@ use crate::peer_transport::wire::SNAPSHOT_PATH;
 pub(crate) const PART_BYTES_MAX: usize = 1_000_000;
 
 /// Sends one snapshot over HTTP/1.1, split into several POST requests (parts).
-pub(super) struct PartSender {
-    pub(super) connection: HttpConnection,
+pub(crate) struct PartSender {
+    pub(crate) connection: HttpConnection,
     /// The URL for reconnecting, since a proxy may close the connection after any response.
-    pub(super) url: String,
-    pub(super) timeouts: Timeouts,
+    pub(crate) url: String,
+    pub(crate) timeouts: Timeouts,
 }
 
 impl PartSender {
     /// Regroups `pieces` into parts of at most [`PART_BYTES_MAX`], and posts each part in its own
     /// request. An empty part marks the end. Returns when the peer has installed the snapshot.
-    pub(super) async fn send(
+    pub(crate) async fn send(
         mut self,
         context: &LinkContext,
         pieces: impl Stream<Item = Bytes>,

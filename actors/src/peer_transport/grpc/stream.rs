@@ -15,18 +15,20 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use super::context::{CALLS_MAX, LinkContext, PendingQuestion, next_question};
-use super::queue::{Batch, Lane, LaneReceiver, count_appends};
-use super::stall::{PADDING, REPORT_INTERVAL, Stall, StallDetector};
+use super::callback::Callbacks;
+use super::channel;
 use crate::peer_transport::ask::AskError;
-use crate::peer_transport::connect::callback::Callbacks;
 use crate::peer_transport::connect::error::LinkError;
-use crate::peer_transport::connect::grpc;
 use crate::peer_transport::connect::ways::{Attempt, Way};
+use crate::peer_transport::link::context::{
+    CALLS_MAX, LinkContext, PendingQuestion, next_question,
+};
+use crate::peer_transport::link::queue::{Batch, Lane, LaneReceiver, count_appends};
+use crate::peer_transport::link::stall::{PADDING, REPORT_INTERVAL, Stall, StallDetector};
 use crate::peer_transport::wire::{CallMetadata, StreamOption, from_answer_to};
 
 /// An open gRPC stream on which a lane sends raft messages to the peer.
-pub(super) struct GrpcStream {
+pub(crate) struct GrpcStream {
     context: LinkContext,
     lane: Lane,
     way: Way,
@@ -37,7 +39,7 @@ pub(super) struct GrpcStream {
 
 impl GrpcStream {
     /// Connects to the peer as `attempt` describes, and opens the lane's stream of raft messages.
-    pub(super) async fn open(
+    pub(crate) async fn open(
         context: &LinkContext,
         lane: Lane,
         attempt: &Attempt,
@@ -57,7 +59,7 @@ impl GrpcStream {
         }
         let call = |mut client: PeerClient<Channel>| async move { client.deliver(request).await };
         let silence_max = context.settings.keepalive_timeout;
-        let (client, answers) = grpc::connect(context, attempt, silence_max, call).await?;
+        let (client, answers) = channel::connect(context, attempt, silence_max, call).await?;
         // Check the content type, because tonic mistakes a proxy's error page for the start of a
         // gRPC stream.
         let content_type = answers.metadata().get(CONTENT_TYPE.as_str());
@@ -71,7 +73,7 @@ impl GrpcStream {
 
     /// Tests whether large packets get through: sends [`PADDING`], and waits until the peer
     /// confirms its arrival.
-    pub(super) async fn send_padding(&mut self) -> Result<(), LinkError> {
+    pub(crate) async fn send_padding(&mut self) -> Result<(), LinkError> {
         // When the peer receives a parcel whose `probe` is not 0, it sends that value back.
         let parcel = Parcel { probe: 1, padding: PADDING, ..Parcel::default() };
         self.parcels.send(parcel).await.map_err(|_| LinkError::Closed)?;
@@ -85,7 +87,7 @@ impl GrpcStream {
 
     /// Sends raft messages and questions (requests to the peer) until the stream breaks. Returns
     /// the reason.
-    pub(super) async fn run(
+    pub(crate) async fn run(
         &mut self,
         queue: &mut LaneReceiver,
         mut questions: Option<&mut mpsc::Receiver<PendingQuestion>>,
@@ -147,7 +149,7 @@ impl GrpcStream {
     }
 
     /// Ends the stream. Returns whether the peer has received everything that was sent on it.
-    pub(super) async fn finish(self) -> bool {
+    pub(crate) async fn finish(self) -> bool {
         let Self { parcels, mut answers, .. } = self;
         drop(parcels);
         answers.trailers().await.is_ok()

@@ -10,10 +10,10 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tower::service_fn;
 
 use super::callback;
-use super::dialer::{Socket, host_header};
-use super::error::{LinkError, reason};
-use super::http2::{PING_TIMEOUT, SilenceTimeout};
-use super::ways::{Attempt, Way};
+use crate::peer_transport::connect::dialer::{Socket, host_header};
+use crate::peer_transport::connect::error::{LinkError, reason};
+use crate::peer_transport::connect::http2::{PING_TIMEOUT, SilenceTimeout};
+use crate::peer_transport::connect::ways::{Attempt, Way};
 use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::settings::{FRAME_BYTES_MAX, PeerSettings};
 

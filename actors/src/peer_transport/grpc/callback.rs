@@ -21,12 +21,12 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::dialer::{Socket, Timeouts, within};
-use super::error::LinkError;
-use super::http2::{
+use crate::peer_transport::connect::dialer::{Socket, Timeouts, within};
+use crate::peer_transport::connect::error::LinkError;
+use crate::peer_transport::connect::http2::{
     PING_TIMEOUT, STREAM_WINDOW_BYTES, STREAMS_MAX, SilenceTimeout, called_timeouts,
 };
-use super::ways::Way;
+use crate::peer_transport::connect::ways::Way;
 use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::messages::CallerEvent;
 use crate::peer_transport::wire::{CALLBACK_HEADERS, CALLBACK_PATH};

@@ -25,13 +25,13 @@ use tonic::{Request, Response, Status, Streaming};
 use tower::util::MapRequestLayer;
 
 use super::arrivals::Arrivals;
+use super::snapshot_parts::PartReceiver;
 use crate::framework::{Mailbox, Published};
 use crate::peer_transport::link::queue::count_appends;
 use crate::peer_transport::link::stall::REPORT_INTERVAL;
 use crate::peer_transport::messages::{CallerEvent, CallerStream, Notice, PeerMessage, PeerStatus};
 use crate::peer_transport::metrics::{CallerMetrics, PeerMetrics};
 use crate::peer_transport::settings::{FRAME_BYTES_MAX, PeerSettings};
-use crate::peer_transport::snapshot::parts::PartReceiver;
 use crate::peer_transport::snapshot::receiver::IncomingSnapshot;
 use crate::peer_transport::wire::{
     Refusal, StreamOption, check_call, claimed_ids, claimed_key_budget, claimed_urls, is_valid,
@@ -91,7 +91,7 @@ pub(crate) struct Inner {
     snapshot: Semaphore,
     /// The term of the most recently started incoming snapshot.
     snapshot_term: watch::Sender<Term>,
-    pub(super) snapshot_parts: PartReceiver,
+    pub(crate) snapshot_parts: PartReceiver,
 }
 
 impl std::fmt::Debug for PeerService {
@@ -160,7 +160,7 @@ impl Inner {
         refusal.status()
     }
 
-    pub(super) fn notify_call(&self, from: MemberId, metadata: &MetadataMap) {
+    pub(crate) fn notify_call(&self, from: MemberId, metadata: &MetadataMap) {
         let key_budget = claimed_key_budget(metadata.as_ref());
         self.notify(Notice::IncomingCall { from, urls: claimed_urls(metadata), key_budget });
     }
@@ -181,7 +181,7 @@ impl Inner {
 
     /// Passes the valid messages to raft, and counts the invalid messages as failures. Waits while
     /// raft's mailbox is full.
-    pub(super) async fn pass_to_raft(
+    pub(in crate::peer_transport) async fn pass_to_raft(
         &self,
         from: MemberId,
         mut messages: Vec<Message>,
@@ -351,7 +351,7 @@ impl PeerService {
     /// Snapshots are received one at a time, because each snapshot holds a complete copy of the
     /// state in memory. If a snapshot of a newer term arrives meanwhile, this transfer is aborted,
     /// because its sender may be a dead leader that would block the newer snapshot.
-    pub(super) async fn receive_snapshot(
+    pub(crate) async fn receive_snapshot(
         &self,
         from: MemberId,
         incoming: IncomingSnapshot,
@@ -385,7 +385,7 @@ impl PeerService {
 
     /// Answers a peer's question. `Info` is answered here, and all other questions by the
     /// [`QuestionHandler`].
-    pub(super) async fn answer(&self, from: MemberId, question: Question) -> Answer {
+    pub(crate) async fn answer(&self, from: MemberId, question: Question) -> Answer {
         let Inner { settings, edges, .. } = &*self.inner;
         match question.question {
             Some(question::Question::Info(_)) => {

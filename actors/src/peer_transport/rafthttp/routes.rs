@@ -1,4 +1,4 @@
-//! The routes of etcd's protocol; see `rafthttp`.
+//! The routes of etcd's protocol.
 
 use std::convert::Infallible;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -26,17 +26,15 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::castd_routes::{Failure, bad_request};
-use super::service::{Inner, PeerService};
-use crate::peer_transport::messages::{EtcdStream, Notice, PeerMessage};
-use crate::peer_transport::rafthttp::intake::Intake;
-use crate::peer_transport::rafthttp::protocol::{
+use super::intake::Intake;
+use super::protocol::{
     self, CASTD_VERSION_HEADER, CLUSTER_ID, FROM, PEER_URLS, PROBING_PATH, REMOVED_TEXT, TO,
     VERSION, WRONG_MEMBER_TEXT,
 };
-use crate::peer_transport::rafthttp::questions::{
-    LeaseInternalRequest, LeaseInternalResponse, peer_error,
-};
+use super::questions::{LeaseInternalRequest, LeaseInternalResponse, peer_error};
+use crate::peer_transport::grpc::http1_routes::{Failure, bad_request};
+use crate::peer_transport::grpc::service::{Inner, PeerService};
+use crate::peer_transport::messages::{EtcdStream, Notice, PeerMessage};
 use crate::peer_transport::snapshot::receiver::{Format, IncomingSnapshot};
 use crate::peer_transport::wire::{Refusal, claimed_key_budget, split_urls};
 

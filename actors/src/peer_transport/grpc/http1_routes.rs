@@ -18,19 +18,19 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use super::service::PeerService;
+use super::snapshot_parts::PART_BYTES_MAX;
 use crate::peer_transport::messages::CallerEvent;
 use crate::peer_transport::settings::FRAME_BYTES_MAX;
-use crate::peer_transport::snapshot::parts::PART_BYTES_MAX;
 use crate::peer_transport::snapshot::receiver::{Format, IncomingSnapshot};
 use crate::peer_transport::wire::{
     ASK_PATH, CALLBACK_HEADERS, CALLBACK_PATH, PARCEL_PATH, Refusal, SNAPSHOT_PATH,
 };
 
 /// Status and text of an error response.
-pub(super) type Failure = (StatusCode, String);
+pub(crate) type Failure = (StatusCode, String);
 
 impl PeerService {
-    pub(super) fn castd_routes(&self) -> Router {
+    pub(crate) fn castd_routes(&self) -> Router {
         Router::new()
             .route(CALLBACK_PATH, get(accept_callback))
             .route(PARCEL_PATH, post(parcel))
@@ -41,7 +41,7 @@ impl PeerService {
 
     /// Checks whether a request from a castd peer is allowed. Its headers must hold the same
     /// metadata as a gRPC call. Returns the caller's id.
-    pub(super) fn check_castd(&self, headers: &HeaderMap) -> Result<MemberId, Failure> {
+    pub(crate) fn check_castd(&self, headers: &HeaderMap) -> Result<MemberId, Failure> {
         let metadata = MetadataMap::from_headers(headers.clone());
         self.inner.check_call(&metadata).map_err(failure)
     }
@@ -59,7 +59,7 @@ impl PeerService {
         Ok((from, message))
     }
 
-    pub(super) async fn read_body<M: Message + Default>(&self, body: Body) -> Result<M, Failure> {
+    pub(crate) async fn read_body<M: Message + Default>(&self, body: Body) -> Result<M, Failure> {
         M::decode(self.read_bytes(body, FRAME_BYTES_MAX).await?).map_err(bad_request)
     }
 
@@ -74,7 +74,7 @@ impl PeerService {
     }
 }
 
-pub(super) fn bad_request(error: impl std::fmt::Display) -> Failure {
+pub(crate) fn bad_request(error: impl std::fmt::Display) -> Failure {
     (StatusCode::BAD_REQUEST, format!("{error}\n"))
 }
 
