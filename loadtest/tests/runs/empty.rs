@@ -58,11 +58,20 @@ fn only_unoptimised_generator_reports_its_build() {
 #[test]
 fn refused_calls_are_counted_and_fail_the_run() {
     let server = empty_server();
-    let output = loadtest(&format!("put --total 50 --json --endpoints {}", server.endpoint));
+    let output = loadtest(&format!("get --total 50 --json --endpoints {}", server.endpoint));
     assert_eq!(output.status.code(), Some(1));
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(report["calls"], 0);
-    assert_eq!(report["errors"]["Unimplemented: no method /etcdserverpb.KV/Put"], 50);
+    assert_eq!(report["errors"]["Unimplemented: no method /etcdserverpb.KV/Range"], 50);
+}
+
+#[test]
+fn nothing_is_written_to_a_store_of_unknown_size() {
+    let server = empty_server();
+    let output = loadtest(&format!("put --total 50 --json --endpoints {}", server.endpoint));
+    assert_eq!(output.status.code(), Some(2));
+    let text = String::from_utf8(output.stderr).unwrap();
+    assert!(text.contains("cannot get the size of the store"), "{text}");
 }
 
 #[test]
