@@ -1,6 +1,6 @@
 //! Starts a member that has no data yet, by bootstrapping a new cluster or joining a running
 //! cluster. This file uses only the configuration and the responses of other members, and never
-//! accesses the disk. [`join`] is `castd join`, [`peers`] and [`remote`] ask the other members, and the
+//! accesses the disk. [`join()`] is `castd join`, [`peers`] and [`remote`] ask the other members, and the
 //! other modules find them.
 
 mod discovery;

@@ -6,6 +6,11 @@
 //! **Sends** [`CheckpointWritten`] once the checkpoint is durable and has been verified by reading
 //! it back. If the checkpoint fails, it sends the [`StoreError`] instead. **Never** serves reads.
 //! [`castd_storage::checkpoint`] describes the files.
+//!
+//! [`CheckpointStore`]: castd_storage::checkpoint::CheckpointStore
+//! [`CheckpointJob`]: castd_storage::checkpoint::CheckpointJob
+//! [`CheckpointWritten`]: castd_storage::checkpoint::CheckpointWritten
+//! [`StoreError`]: castd_storage::checkpoint::StoreError
 
 mod actor;
 mod messages;

@@ -13,6 +13,9 @@
 //!
 //! **Never** lets the clock change the effect of an operation, and never makes a failure of the disk
 //! an operation's result: members would then differ, so Mvcc stops instead.
+//!
+//! [`Store`]: castd_storage::mvcc::Store
+//! [`View`]: castd_storage::mvcc::View
 
 mod actor;
 mod backpressure;

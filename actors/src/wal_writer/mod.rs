@@ -5,6 +5,8 @@
 //! the number of the last durable raft `Ready`, or the error that stopped the actor
 //! ([`WalEvents`]). **Never** retries a failed write or fsync, and never acknowledges data before
 //! its fsync. [`castd_storage::wal`] describes the format and the recovery.
+//!
+//! [`Wal`]: castd_storage::wal::Wal
 
 mod actor;
 mod background_pool;
