@@ -70,11 +70,12 @@ func TestWrongValueFailsTheRunWhereverItOccurs(t *testing.T) {
 
 func TestRightValuesOfAnySizePassAndShortOnesAreNamed(t *testing.T) {
 	t.Parallel()
-	path := profile(t, `name = "watched", kind = "txn", rate = 300, keys = 5, value_size = "0..30", watchers = 1, prev_kv = true },
-		{ name = "reader", kind = "pages", rate = 50, keys_of = "watched" },
-		{ name = "keys", kind = "pages", rate = 50, keys_of = "watched", keys_only = true },
-		{ name = "short", kind = "get", rate = 300, keys = 50, value_size = "0..8" },
-		{ name = "long", kind = "get", rate = 50, keys = 5, value_size = 4`)
+	// Each call has a client of its own, so that a busy machine leaves none unsent.
+	path := profile(t, `name = "watched", kind = "txn", rate = 300, clients = 600, keys = 5, value_size = "0..30", watchers = 1, prev_kv = true },
+		{ name = "reader", kind = "pages", rate = 50, clients = 100, keys_of = "watched" },
+		{ name = "keys", kind = "pages", rate = 50, clients = 100, keys_of = "watched", keys_only = true },
+		{ name = "short", kind = "get", rate = 300, clients = 600, keys = 50, value_size = "0..8" },
+		{ name = "long", kind = "get", rate = 50, clients = 100, keys = 5, value_size = 4`)
 	notes := fmt.Sprint(decode[report](start(t, variables(harness.StartAlone(t)), "run --duration 2s --json", path), 0).Notes)
 	contains(t, notes, "watched: values below 20 bytes are too short", "reader: values below 20 bytes", "short: values below 4 bytes")
 	harness.Equal(t, "long values are named", strings.Contains(notes, "long:"), false)
