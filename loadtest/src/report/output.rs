@@ -63,9 +63,12 @@ impl Output {
         let report =
             Report { title: "nothing was run".into(), summary, tests, ..Report::default() };
         // The caller reports the first error.
-        let _ = self.junit_file.as_ref().map(|path| write_file(path, &junit::document(&report)));
-        let _ =
-            self.markdown_file.as_ref().map(|path| write_file(path, &markdown::summary(&report)));
+        if let Some(path) = &self.junit_file {
+            let _ = write_file(path, &junit::document(&report));
+        }
+        if let Some(path) = &self.markdown_file {
+            let _ = write_file(path, &markdown::summary(&report));
+        }
     }
 
     fn print(&self, report: &Report) -> io::Result<()> {

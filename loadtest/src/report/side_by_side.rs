@@ -18,7 +18,7 @@ pub(crate) struct ServerVerdict {
     pub(crate) details: Vec<String>,
 }
 
-/// Ratios divide the figures of the first server by those of the others.
+/// A comparison of servers. Each ratio is the first server's figure divided by another server's.
 #[derive(Debug, Default)]
 pub(crate) struct SideBySide {
     pub(crate) verdicts: Vec<ServerVerdict>,
@@ -127,7 +127,7 @@ impl SideBySide {
         self.charts.push((heading, charts.into()));
     }
 
-    /// Adds the runs of one profile. `sides` has the runs of each server, at least one.
+    /// Adds the runs of the profile named `work`. `sides` has a non-empty list of runs for each server.
     pub(crate) fn add_runs(&mut self, work: &str, sides: &[Vec<&RunReport>]) {
         for (index, runs) in sides.iter().enumerate() {
             self.verdicts[index].add_runs(work, runs);
@@ -201,7 +201,7 @@ impl SideBySide {
         self.add_charts(format!("{work}: the highest figure of any member"), charts);
     }
 
-    /// Fills in the page of `report`. `heading` is that of the table.
+    /// Moves the comparison into `report`, with the table of figures under `heading`.
     pub(crate) fn write_to(self, report: &mut Report, heading: &str) {
         report.add_table(heading, self.table());
         let mut errors = Table::new(3, &["work", "server", "error", "count"]);

@@ -110,7 +110,7 @@ impl Comparison {
         page
     }
 
-    /// Adds a work that is no profile.
+    /// Adds the results of one of the built-in benchmarks of `--work`, as opposed to a profile.
     fn add_work(&self, page: &mut SideBySide, work: &str, seconds: f64) {
         for metric in PAGE_METRICS {
             let value = |server: &String| {

@@ -169,7 +169,10 @@ impl Job {
         let WorkloadSpec { name, kind, keys_only, .. } = &self.spec;
         let reads = matches!(kind, Kind::Get | Kind::Pages | Kind::Txn) && !keys_only;
         let gets_values = (reads || self.watch.is_some()) && !self.spec.is_held();
-        let bytes = self.value_check.unchecked_below_bytes().filter(|_| gets_values)?;
+        if !gets_values {
+            return None;
+        }
+        let bytes = self.value_check.unchecked_below_bytes()?;
         Some(format!("{name}: values below {bytes} bytes are too short to be checked."))
     }
 

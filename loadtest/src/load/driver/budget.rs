@@ -38,8 +38,8 @@ impl WriteBudget {
 
     /// Whether the next call has to wait.
     pub(super) fn must_pause(&self) -> bool {
-        let must_pause =
-            (1..self.bytes.sent.load(Relaxed)).contains(&self.pause_bytes.load(Relaxed));
+        let pause_bytes = self.pause_bytes.load(Relaxed);
+        let must_pause = pause_bytes != 0 && self.bytes.sent.load(Relaxed) > pause_bytes;
         if must_pause {
             self.has_paused.store(true, Relaxed);
         }

@@ -89,7 +89,7 @@ impl EventCheck {
     }
 }
 
-/// Six bits in each byte, so that a value stays printable.
+/// A 24-bit hash of key and content, as four printable characters.
 fn checksum(key: &[u8], content: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let hash = FixedState::default().hash_one((key, content)) as u32;
     hash.to_le_bytes().map(|byte| b'0' + byte % 64)
