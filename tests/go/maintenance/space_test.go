@@ -148,6 +148,9 @@ func TestDeletedDataLeavesATightDisk(t *testing.T) {
 		_, err := c.Put(ctx, fmt.Sprint("k", i), strings.Repeat("v", 50_000))
 		harness.Fatal(t, err)
 	}
+	// These share a block, whose rewrite needs the room that the deleted values free.
+	_, err := c.Txn(ctx).Then(clientv3.OpPut("live", "v"), clientv3.OpPut("k", "v")).Commit()
+	harness.Fatal(t, err)
 	waitForBlockFiles(t, dir, 60<<20, 100<<20)
 	var disk syscall.Statfs_t
 	harness.Fatal(t, syscall.Statfs(dir, &disk))
