@@ -32,24 +32,11 @@ pub mod apply_loop;
 pub mod checkpointer;
 pub mod cluster_monitor;
 pub mod compactor;
-pub mod data_dir;
 pub mod framework;
-pub mod kept_views;
 pub mod lease_manager;
 pub mod mvcc;
 pub mod peer_transport;
 pub mod raft_node;
 pub mod storage_monitor;
-pub mod unsent;
 pub mod wal_writer;
 pub mod watch_hub;
-
-pub use actor_system::{ActorSystem, LeaseInfo};
-#[cfg(any(test, feature = "sim"))]
-pub use data_dir::sim;
-pub use framework::MailboxStats;
-pub use mvcc::{quota, summary};
-pub use raft_node::RaftStatus;
-pub use raft_node::proposer;
-pub use watch_hub::prefix;
-pub use watch_hub::{Chunk, StreamRequest, WatchStreamHandle};

@@ -4,13 +4,10 @@ use std::num::NonZeroUsize;
 use std::path::Path;
 use std::sync::Arc;
 
-use castd_actors::actor_system::{
-    ActorSystem, ActorSystemConfig, InitialState, Running, WatchThreads, open, start,
-};
-use castd_actors::data_dir::RealDataDir;
+use castd_actors::actor_system::data_dir::{InitialState, RealDataDir, open};
+use castd_actors::actor_system::{ActorSystem, ActorSystemConfig, Running, WatchThreads, start};
 use castd_actors::mvcc::CheckpointPolicy;
-use castd_actors::quota::Quota;
-use castd_actors::{Chunk, StreamRequest};
+use castd_actors::watch_hub::{Chunk, StreamRequest};
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
@@ -22,9 +19,9 @@ use castd_storage::block_file::{MayWait, NoWait, ValueCache};
 use castd_storage::cluster::{Alarm, ClusterState, MemberInfo};
 use castd_storage::disk::RealDisk;
 use castd_storage::mvcc::Outcome;
+use castd_storage::quota::Quota;
 use castd_storage::wal::{Identity, WalOptions};
 use castd_storage::{ClusterId, Error, MemberId};
-
 use tokio::sync::mpsc;
 
 #[expect(clippy::disallowed_methods, reason = "the store is small")]

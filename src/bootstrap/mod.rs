@@ -14,12 +14,12 @@ mod srv;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use castd_actors::actor_system::InitialState;
-use castd_actors::cluster_monitor::Version;
+use castd_actors::actor_system::data_dir::InitialState;
 use castd_actors::peer_transport::{Dialer, Refusal};
 use castd_common::ETCD_VERSION;
 use castd_storage::MemberId;
 use castd_storage::cluster::{ClusterState, MemberInfo, cluster_id, member_id};
+use castd_storage::cluster_version::Version;
 use castd_storage::wal::Identity;
 
 use crate::config::{self, Config, Discovery, InitialCluster, Url, check_same_urls};

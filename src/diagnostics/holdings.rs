@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use castd_actors::ActorSystem;
+use castd_actors::actor_system::ActorSystem;
 use castd_common::holders::host_of;
 use castd_proto::castdpb::Holding;
 use castd_storage::Error;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use castd_actors::Chunk;
 use castd_actors::mvcc::CommitNotice;
-use castd_actors::prefix::KeyPrefix;
-use castd_actors::summary::Summary;
+use castd_actors::watch_hub::Chunk;
+use castd_storage::prefix::KeyPrefix;
+use castd_storage::summary::Summary;
 use http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;

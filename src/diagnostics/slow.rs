@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use castd_actors::summary::{Detail, Summary};
 use castd_common::logging::{Json, format_time};
 use castd_proto::castdpb::SlowRequest;
+use castd_storage::summary::{Detail, Summary};
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tonic::Code;

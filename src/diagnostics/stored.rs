@@ -1,8 +1,8 @@
 //! Reports how many keys and bytes the store holds under each key prefix.
 
-use castd_actors::prefix::KeyPrefix;
 use castd_proto::castdpb::Stored;
 use castd_storage::mvcc::View;
+use castd_storage::prefix::KeyPrefix;
 
 use super::tally::{Counts, Tally};
 

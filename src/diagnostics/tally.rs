@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 
-use castd_actors::prefix::KeyPrefix;
+use castd_storage::prefix::KeyPrefix;
 
 /// The maximum depth of a group in the tree of groups; see [`Group::depth`].
 const DEPTH_MAX: usize = 3;

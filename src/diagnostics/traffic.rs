@@ -4,8 +4,8 @@
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-use castd_actors::prefix::KeyPrefix;
 use castd_proto::castdpb::{self, ActivityResponse};
+use castd_storage::prefix::KeyPrefix;
 
 use super::client::Client;
 use super::tally::{Counts, Group, Tally};

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_actors::framework::Pool;
-use castd_actors::kept_views::KeptViews;
-use castd_actors::unsent::UnsentBytes;
+use castd_actors::framework::{KeptViews, Pool, UnsentBytes};
 
 use super::{SocketRoom, Usage};
 

@@ -1,11 +1,11 @@
 //! The pools of a proxy. Together they get what the program and the connections leave.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use castd_actors::framework::Pool;
-use castd_actors::unsent::UnsentBytes;
+use castd_actors::framework::{Pool, UnsentBytes};
 
 use super::clients::ClientBudget;
 use super::monitor::Usage;

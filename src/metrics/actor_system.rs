@@ -1,6 +1,8 @@
 //! Metrics that are read from the actor system on each scrape.
 
-use castd_actors::{ActorSystem, MailboxStats, RaftStatus};
+use castd_actors::actor_system::ActorSystem;
+use castd_actors::framework::MailboxStats;
+use castd_actors::raft_node::RaftStatus;
 use castd_proto::etcdserverpb::AlarmType;
 use castd_storage::MemberId;
 use castd_storage::mixed::checks_outer_ranges;

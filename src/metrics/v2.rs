@@ -1,9 +1,10 @@
 //! Metrics of the v2 API's key store.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
-use castd_actors::ActorSystem;
+use castd_actors::actor_system::ActorSystem;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 

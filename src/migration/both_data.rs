@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use castd_actors::data_dir::MemberFiles;
+use castd_actors::actor_system::data_dir::MemberFiles;
 use castd_storage::disk::RealDisk;
 use castd_storage::etcd::read_revision;
 use castd_storage::wal::is_segment;

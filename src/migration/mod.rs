@@ -20,7 +20,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use castd_actors::actor_system::{OpenError, create};
+use castd_actors::actor_system::data_dir::{OpenError, create};
 use castd_common::os::sync_parent;
 use castd_storage::EtcdVersion;
 use castd_storage::block_file::BlockFiles;

@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use castd_actors::actor_system::open_stopped;
+use castd_actors::actor_system::data_dir::open_stopped;
 use castd_common::os::sync_parent;
 use castd_storage::Term;
 use castd_storage::disk::{RealDisk, private_dir};

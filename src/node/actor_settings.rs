@@ -4,18 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use castd_actors::actor_system::data_dir::RealDataDir;
 use castd_actors::actor_system::{ActorSystemConfig, MembershipRules, PeerConfig};
 use castd_actors::cluster_monitor::{MonitorSettings, Quarantine};
 use castd_actors::compactor::{AutoCompaction, ScrubPace};
-use castd_actors::data_dir::RealDataDir;
 use castd_actors::framework::FatalReport;
 use castd_actors::mvcc::CheckpointPolicy;
 use castd_actors::peer_transport::{Dialer, EtcdLimits};
-use castd_actors::quota::Quota;
 use castd_actors::storage_monitor::StorageSettings;
 use castd_common::ETCD_VERSION;
 use castd_storage::disk::RealDisk;
 use castd_storage::mvcc::PIECE_BYTES;
+use castd_storage::quota::Quota;
 use castd_storage::wal::WalOptions;
 use prometheus::Registry;
 

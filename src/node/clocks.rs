@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime};
 
-use castd_actors::ActorSystem;
+use castd_actors::actor_system::ActorSystem;
 use castd_actors::peer_transport::Dialer;
 use castd_common::go::GoDuration;
 use castd_storage::cluster::MemberInfo;

@@ -18,7 +18,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use castd_actors::ActorSystem;
+use castd_actors::actor_system::ActorSystem;
 use castd_storage::{LogIndex, MemberId};
 
 /// The current time is written to the lock file this many times per token TTL. So the member's

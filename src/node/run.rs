@@ -2,10 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use castd_actors::ActorSystem;
-use castd_actors::actor_system::{StartError, start};
+use castd_actors::actor_system::data_dir::{InitialState, OpenError, Opened, RealDataDir, open};
+use castd_actors::actor_system::{ActorSystem, StartError, start};
 use castd_actors::cluster_monitor::Quarantine;
-use castd_actors::data_dir::{InitialState, OpenError, Opened, RealDataDir, open};
 use castd_actors::peer_transport::Dialer;
 use castd_storage::cluster::ClusterState;
 use castd_storage::disk::RealDisk;
@@ -24,9 +23,8 @@ use super::replayed_tokens::Absence;
 use super::shutdown::{Held, inform_watchers, transfer_leadership};
 use super::startup::Startup;
 use super::{RunError, clocks, v2_expiry};
-use crate::bootstrap::join;
 use crate::bootstrap::peers::check_before_migration;
-use crate::bootstrap::{bootstrap_or_join, check_supported, warn_if_alone};
+use crate::bootstrap::{bootstrap_or_join, check_supported, join, warn_if_alone};
 use crate::config::{Config, Discovery};
 use crate::data_dir::disk_space::DiskSpace;
 use crate::data_dir::files::failed;

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use actix_rt::SystemRunner;
-use castd_actors::ActorSystem;
-use castd_actors::actor_system::{LastCheckpoint, Running};
+use castd_actors::actor_system::{ActorSystem, LastCheckpoint, Running};
 use castd_actors::checkpointer::Checkpointer;
 use castd_actors::framework::Arbiters;
 use castd_storage::MemberId;

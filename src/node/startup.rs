@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use castd_actors::ActorSystem;
+use castd_actors::actor_system::ActorSystem;
 use castd_common::os::extend_start_timeout;
 use castd_storage::{LogIndex, MemberId};
 

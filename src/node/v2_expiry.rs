@@ -3,7 +3,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use castd_actors::ActorSystem;
+use castd_actors::actor_system::ActorSystem;
 use castd_proto::etcdserverpb::V2Request;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_storage::auth::Caller;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use castd_actors::ActorSystem;
+use castd_actors::actor_system::ActorSystem;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

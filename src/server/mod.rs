@@ -43,7 +43,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix_rt::ArbiterHandle;
-use castd_actors::ActorSystem;
+use castd_actors::actor_system::ActorSystem;
 use prometheus::Registry;
 use tokio::sync::{mpsc, watch};
 

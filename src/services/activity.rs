@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use castd_actors::summary::Summary;
 use castd_actors::watch_hub::LaggingWatchers;
 use castd_proto::castdpb::{ActivityRequest, ActivityResponse, LaggingStream};
+use castd_storage::summary::Summary;
 use castd_storage::{Code, KeyRange};
 
 use super::read_threads::Cost;

@@ -2,7 +2,7 @@
 
 use bytes::buf::UninitSlice;
 use bytes::{Buf, BufMut, Bytes};
-use castd_actors::unsent::UnsentBytes;
+use castd_actors::framework::UnsentBytes;
 use castd_storage::mvcc::BLOCK_BYTES;
 
 /// Values of at least this size are sent directly from the store's memory, without a copy. Smaller

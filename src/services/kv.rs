@@ -4,8 +4,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use castd_actors::quota::{put_cost_bytes, txn_cost_bytes};
-use castd_actors::summary::Detail;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::response_op::Response;
@@ -16,6 +14,8 @@ use castd_proto::etcdserverpb::{
 use castd_storage::auth::{Access, Caller};
 use castd_storage::block_file::{NoWait, WaitPolicy};
 use castd_storage::mvcc::{Allowance, Outcome, ReadError, View};
+use castd_storage::quota::{put_cost_bytes, txn_cost_bytes};
+use castd_storage::summary::Detail;
 use castd_storage::{Code, Error};
 
 use super::read::ViewRead;

@@ -3,8 +3,6 @@
 use std::collections::VecDeque;
 use std::task::{Poll, ready};
 
-use castd_actors::quota::LEASE_COST_BYTES;
-use castd_actors::summary::Detail;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -12,6 +10,8 @@ use castd_proto::etcdserverpb::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use castd_storage::mvcc::Outcome;
+use castd_storage::quota::LEASE_COST_BYTES;
+use castd_storage::summary::Detail;
 use futures_util::future::ready;
 use futures_util::stream::{self, Stream, StreamExt};
 use futures_util::{FutureExt, TryFutureExt};

@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use castd_actors::cluster_monitor::storage_version;
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
@@ -10,6 +9,7 @@ use castd_proto::etcdserverpb::{
     HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest,
     MoveLeaderResponse, StatusRequest, StatusResponse,
 };
+use castd_storage::cluster_version::storage_version;
 use castd_storage::mvcc::Outcome;
 use castd_storage::pinned::DirFault;
 use castd_storage::{Code, Error, MemberId};

@@ -14,9 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use castd_actors::Chunk;
-use castd_actors::framework::Held;
-use castd_actors::kept_views::KeptView;
+use castd_actors::framework::{Held, KeptView};
+use castd_actors::watch_hub::Chunk;
 use castd_storage::mvcc::{MessagePlan, PIECE_BYTES, Piece, Position, View};
 use castd_storage::{Code, Error};
 use futures_util::StreamExt;

@@ -1,8 +1,8 @@
 //! The result type of handlers, and the encoding of large responses.
 
 use bytes::Bytes;
-use castd_actors::Chunk;
-use castd_actors::unsent::UnsentBytes;
+use castd_actors::framework::UnsentBytes;
+use castd_actors::watch_hub::Chunk;
 use castd_storage::Code;
 use futures_util::future::ready;
 use futures_util::{StreamExt, TryStreamExt, stream};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{Context, SHA256};
-use castd_actors::data_dir::Salvaged;
+use castd_actors::actor_system::data_dir::Salvaged;
 use castd_actors::framework::Held;
 use castd_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use castd_storage::damage::Damage;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use castd_actors::ActorSystem;
+use castd_actors::actor_system::ActorSystem;
 use castd_actors::framework::ticks;
 use castd_storage::{Error, MemberId};
 use futures_util::StreamExt;

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_actors::ActorSystem;
+use castd_actors::actor_system::ActorSystem;
 use castd_actors::framework::{Published, Publisher};
 use castd_common::expiry::{expiry_notice, unix_now};
 use castd_common::holders::suspects;

@@ -7,10 +7,8 @@ use std::time::Duration;
 
 use actix_rt::Arbiter;
 use castd::internal::{Endpoint, Listeners, ServerHandle, ServerOptions, ServiceOptions, serve};
-use castd_actors::actor_system::{
-    self, ActorSystemConfig, InitialState, Running, WatchThreads, open,
-};
-use castd_actors::data_dir::RealDataDir;
+use castd_actors::actor_system::data_dir::{InitialState, RealDataDir, open};
+use castd_actors::actor_system::{self, ActorSystemConfig, Running, WatchThreads};
 use castd_storage::cluster::{ClusterState, MemberInfo};
 use castd_storage::disk::RealDisk;
 use castd_storage::wal::{Identity, WalOptions};

@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use castd_storage::block_file::BlockFiles;
 use castd_storage::checkpoint::{CheckpointStore, CheckpointWritten, StoreError};
 use castd_storage::cluster::ClusterState;
+use castd_storage::cluster_version::Version;
 use castd_storage::disk::Disk;
 use castd_storage::log_entry::first_proposal_id;
 use castd_storage::mvcc::{HashKv, LeaseMeta, Store, View};
@@ -21,19 +22,18 @@ use prometheus::Registry;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::config::{ActorSystemConfig, PeerConfig};
-use super::handle::{ActorSystem, Shared};
+use super::handle::Shared;
 use super::mailboxes::{MVCC_QUERIES_MAX, Mailboxes, mailboxes};
-use crate::apply_loop::SimpleTokens;
-use crate::apply_loop::{ApplyCore, ApplyEdges, ApplyLoop, ApplyMessage, TokenUse};
+use crate::actor_system::ActorSystem;
+use crate::actor_system::data_dir::Opened;
+use crate::apply_loop::{ApplyCore, ApplyEdges, ApplyLoop, ApplyMessage, SimpleTokens, TokenUse};
 use crate::checkpointer::{
     CheckpointEvents, CheckpointMetrics, CheckpointWriter, CheckpointerHandle, checkpoint_writer,
 };
 use crate::cluster_monitor::{
     ClusterMonitor, MonitorEdges, MonitorMessage, MonitorMetrics, MonitorStatus, StoreHashes,
-    Version,
 };
 use crate::compactor::{Compactor, CompactorEdges, CompactorMessage, CompactorSettings, Schedule};
-use crate::data_dir::Opened;
 use crate::framework::{
     Clock, FatalReport, Inbox, Mailbox, MailboxRegistry, Published, Publisher, ThreadInbox,
     ThreadMailbox, request_timeout,
@@ -49,7 +49,7 @@ use crate::peer_transport::{
     PeerEdges, PeerMessage, PeerMetrics, PeerService, PeerSettings, PeerStatus, ServiceEdges,
     StoreSnapshots,
 };
-use crate::proposer::Proposer;
+use crate::raft_node::proposer::Proposer;
 use crate::raft_node::{
     LogStore, PromotionMetrics, RaftCompletion, RaftCore, RaftEdges, RaftInbound, RaftMessage,
     RaftMetrics, RaftNode, RaftSettings, RaftStatus, Ticks,

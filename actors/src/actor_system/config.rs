@@ -5,18 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_storage::mvcc::KeyBudget;
+use castd_storage::quota::Quota;
 use prometheus::Registry;
 
 use crate::cluster_monitor::MonitorSettings;
 use crate::compactor::{AutoCompaction, ScrubPace};
-use crate::framework::{FatalReport, Pool, Published};
-use crate::kept_views::KeptViews;
+use crate::framework::{FatalReport, KeptViews, Pool, Published, UnsentBytes};
 use crate::mvcc::CheckpointPolicy;
 use crate::peer_transport::{Dialer, EtcdLimits};
-use crate::quota::Quota;
 use crate::raft_node::{MembershipRules, RaftBudgets};
 use crate::storage_monitor::StorageSettings;
-use crate::unsent::UnsentBytes;
 
 /// Where WatchHub's shards run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

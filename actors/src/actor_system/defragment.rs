@@ -5,7 +5,7 @@ use std::sync::Arc;
 use castd_storage::Error;
 use castd_storage::pinned::DirFault;
 
-use super::ActorSystem;
+use crate::actor_system::ActorSystem;
 use crate::framework::run_blocking;
 use crate::mvcc::{MvccMessage, QueryReply};
 use crate::wal_writer::WalMessage;

@@ -9,9 +9,10 @@ use castd_storage::wal::Identity;
 use castd_storage::{ClusterId, Error, MemberId};
 use futures_util::FutureExt;
 
-use super::{ActorSystemConfig, Assembled, Incarnation, InitialState, assemble};
+use super::{ActorSystemConfig, Assembled, Incarnation, assemble};
+use crate::actor_system::data_dir::InitialState;
+use crate::actor_system::data_dir::sim::open;
 use crate::framework::{Driver, Runtime};
-use crate::sim::open;
 
 const MEMBER: MemberId = MemberId::new(7);
 const LEARNER: MemberId = MemberId::new(8);

@@ -18,6 +18,7 @@
 
 mod assemble;
 mod config;
+pub mod data_dir;
 mod defragment;
 mod handle;
 mod key_room;
@@ -29,8 +30,6 @@ mod peer_requests;
 mod request_batcher;
 mod start;
 
-pub use crate::cluster_monitor::{ClusterMonitor as DivergenceMonitor, Quarantine};
-pub use crate::data_dir::{InitialState, OpenError, Opened, create, open, open_stopped};
 pub use crate::lease_manager::LeaseInfo;
 pub use crate::raft_node::MembershipRules;
 pub use assemble::{Assembled, HubParts, Incarnation, PeerParts, StartError, WalToRaft, assemble};

@@ -4,7 +4,7 @@ use castd_proto::castdpb::answer;
 use castd_storage::mvcc::HashKv;
 use castd_storage::{Error, EtcdVersion, MemberId};
 
-use super::handle::ActorSystem;
+use crate::actor_system::ActorSystem;
 use crate::cluster_monitor::{
     Admission, InitialCheckError, MonitorMessage, MonitorStatus, Quarantine,
 };

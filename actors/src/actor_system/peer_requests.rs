@@ -7,7 +7,7 @@ use castd_storage::{Error, EtcdVersion, MemberId};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use super::handle::ActorSystem;
+use crate::actor_system::ActorSystem;
 use crate::cluster_monitor::Quarantine;
 use crate::peer_transport::QuestionHandler;
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::framework::{Inbox, Mailbox, MailboxRegistry};
 use crate::mvcc::{Delivery, ReplySender};
-use crate::proposer::ReadWaiter;
+use crate::raft_node::proposer::ReadWaiter;
 use crate::raft_node::{RaftMessage, ReadReply, read_spacing};
 
 /// Capacity of the batcher's mailbox for replies. Each message in it is one batch of replies.

@@ -8,9 +8,9 @@ use tokio::sync::oneshot;
 
 use super::assemble::{HubParts, Incarnation, StartError, assemble};
 use super::config::ActorSystemConfig;
-use super::handle::ActorSystem;
+use crate::actor_system::ActorSystem;
+use crate::actor_system::data_dir::Opened;
 use crate::checkpointer::Checkpointer;
-use crate::data_dir::Opened;
 use crate::framework::{Arbiters, FatalReport, Runtime};
 use crate::mvcc::{MvccHandle, MvccMessage, QueryReply};
 use crate::peer_transport::PeerTransport;

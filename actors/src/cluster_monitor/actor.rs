@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castd_storage::MemberId;
+use castd_storage::cluster_version::Version;
 use castd_storage::disk::RealDisk;
+use castd_storage::majority::Digests;
 use castd_storage::mvcc::View;
 use raft::eraftpb::ConfState;
 
@@ -17,12 +19,12 @@ use super::peer_rules::{Warnings, new_peer_rules};
 use super::peers::{Peers, Timer, is_final_answer};
 use super::schedule::{Check, Schedule};
 use super::{
-    Admission, Digests, MonitorMessage, MonitorMetrics, MonitorSettings, MonitorStatus, Quarantine,
-    StoreHashes, Version,
+    Admission, MonitorMessage, MonitorMetrics, MonitorSettings, MonitorStatus, Quarantine,
+    StoreHashes,
 };
 use crate::framework::{Actor, Clock, Context, Inbox, Mailbox, Published, Publisher, run_blocking};
 use crate::peer_transport::{PeerMessage, PeerStatus};
-use crate::proposer::Proposer;
+use crate::raft_node::proposer::Proposer;
 use crate::raft_node::{RaftMessage, RaftStatus};
 
 /// The time between two ticks of ClusterMonitor. Its pauses and timeouts end only at a tick.

@@ -9,17 +9,18 @@ use castd_proto::etcdserverpb::{
     AlarmRequest, AlarmType, ClusterVersionSetRequest, DowngradeInfoSetRequest,
 };
 use castd_storage::auth::Caller;
+use castd_storage::cluster_version::Version;
 use castd_storage::{Error, MemberId};
 
 use super::corruption::{Comparison, compare_compaction, difference};
 use super::hashes::{NEWEST_REVISION, Revisions};
 use super::peer_rules::{check_members_can_apply, new_peer_rules};
 use super::peers::Peers;
-use super::versions::{Version, is_downgraded, next_version};
+use super::versions::{is_downgraded, next_version};
 use super::{MonitorStatus, StoreHashes};
 use crate::framework::Published;
 use crate::peer_transport::PeerStatus;
-use crate::proposer::Proposer;
+use crate::raft_node::proposer::Proposer;
 
 /// The handles that a check needs. This struct has no state of its own, so each check can run in
 /// the background on a clone, while the actor keeps handling messages.

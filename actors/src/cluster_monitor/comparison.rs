@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use castd_proto::castdpb::answer;
 use castd_storage::cluster::quorum;
+use castd_storage::majority::{Digest, Digests, Verdict};
 use castd_storage::mvcc::HashKv;
 use castd_storage::{Error, MemberId};
 use futures_util::StreamExt;
@@ -15,7 +16,6 @@ use futures_util::stream::FuturesUnordered;
 use super::Quarantine;
 use super::checks::Checks;
 use super::hashes::{NEWEST_REVISION, Revisions};
-use super::majority::{Digest, Digests, Verdict};
 use super::peers::Answers;
 
 /// The minimum time to wait for a peer to answer a hash request, as in etcd.

@@ -17,9 +17,9 @@
 use std::collections::BTreeSet;
 
 use castd_storage::MemberId;
+use castd_storage::majority::{Digests, Verdict};
 
 use super::Quarantine;
-use super::majority::{Digests, Verdict};
 use crate::peer_transport::PeerStatus;
 
 /// The outcome of a comparison.

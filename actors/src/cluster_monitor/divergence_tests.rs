@@ -2,7 +2,8 @@
 //! covers every combination of the members' data, their program (castd or etcd), and their start
 //! order.
 
-use super::super::majority::Digest;
+use castd_storage::majority::Digest;
+
 use super::*;
 
 const fn id(number: u64) -> MemberId {

@@ -15,7 +15,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `schedule`, `majority`, `divergence`, `corruption`, `versions`, `peer_rules` | decide, without I/O |
+//! | `schedule`, `divergence`, `corruption`, `versions`, `peer_rules` | decide, without I/O |
 //! | `peers`, `checks`, `comparison` | ask the peers and wait for their answers; they keep no state |
 //! | `proposal_check` | refuses a client's write that an etcd peer would apply differently |
 //! | `actor` | starts the checks that are due, and acts on their results |
@@ -26,7 +26,6 @@ mod comparison;
 mod corruption;
 mod divergence;
 mod hashes;
-mod majority;
 mod metrics;
 mod peer_rules;
 mod peers;
@@ -47,11 +46,9 @@ use tokio::sync::oneshot;
 pub use actor::{ClusterMonitor, ComparedPeers, MonitorEdges, TICK};
 pub use corruption::InitialCheckError;
 pub use hashes::StoreHashes;
-pub use majority::{Digest, Digests, Verdict};
 pub use metrics::MonitorMetrics;
 pub(crate) use proposal_check::ProposalCheck;
 pub use quarantine::Quarantine;
-pub use versions::{Version, storage_version};
 
 /// Messages to ClusterMonitor.
 #[derive(Debug)]

@@ -12,7 +12,7 @@ use super::peer_rules::check_members_can_apply;
 use crate::framework::Published;
 use crate::mvcc::MvccHandle;
 use crate::peer_transport::PeerStatus;
-use crate::proposer::Proposer;
+use crate::raft_node::proposer::Proposer;
 
 /// Checks whether the etcd peers would apply a write with the same result as castd. The check
 /// borrows the handles that it needs, and runs in the task of the client's request.

@@ -5,13 +5,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{CompactorMessage, HashRequest, Schedule};
-use crate::framework::{Actor, Context, Inbox, Published, Publisher, ThreadMailbox, Throttle};
-use crate::mvcc::{MvccMessage, QueryReply};
-use crate::proposer::Proposer;
-use crate::quota::Quota;
-use crate::raft_node::RaftStatus;
-use crate::storage_monitor::FailureReporter;
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
@@ -19,8 +12,16 @@ use castd_storage::auth::Caller;
 use castd_storage::block_file::MayWait;
 use castd_storage::cluster::Alarm;
 use castd_storage::mvcc::{HashKv, View};
+use castd_storage::quota::Quota;
 use castd_storage::{Error, MemberId};
 use tokio::sync::{Semaphore, oneshot};
+
+use super::{CompactorMessage, HashRequest, Schedule};
+use crate::framework::{Actor, Context, Inbox, Published, Publisher, ThreadMailbox, Throttle};
+use crate::mvcc::{MvccMessage, QueryReply};
+use crate::raft_node::RaftStatus;
+use crate::raft_node::proposer::Proposer;
+use crate::storage_monitor::FailureReporter;
 
 /// Number of compactions whose hashes are kept, as in etcd.
 const HASHES_MAX: usize = 10;

@@ -71,6 +71,7 @@ mod blocking;
 mod clock;
 mod context;
 mod driver;
+mod kept_views;
 mod mailbox;
 mod pool;
 mod published;
@@ -79,6 +80,7 @@ mod share;
 mod supervise;
 mod throttle;
 mod ticks;
+mod unsent;
 
 pub use arbiter::Arbiters;
 pub use blocking::run_blocking;
@@ -86,6 +88,7 @@ pub use clock::Clock;
 pub(crate) use clock::timer_now;
 pub use context::Context;
 pub use driver::{Actor, Driver};
+pub use kept_views::{KeptView, KeptViews};
 pub use mailbox::{
     Answer, Inbox, Mailbox, MailboxRegistry, MailboxStats, SendError, ThreadInbox, ThreadMailbox,
 };
@@ -96,6 +99,7 @@ pub use share::{Permit, REQUEST_OVERHEAD_BYTES, Share};
 pub use supervise::{FatalReport, fail_stop, panic_text};
 pub use throttle::Throttle;
 pub use ticks::ticks;
+pub use unsent::{COUNTED_BYTES_MIN, UnsentBytes};
 
 /// The time after which a client's request fails with a timeout. As in etcd, this is five seconds
 /// for queueing and disk I/O, plus twice the election timeout.

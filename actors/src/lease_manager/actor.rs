@@ -16,7 +16,7 @@ use super::replies::{FollowerBatches, KeepAliveReply, Receiver};
 use super::{LeaseCore, LeaseMessage, LeaseMetrics};
 use crate::framework::{Actor, Context, Inbox, Mailbox, Published};
 use crate::peer_transport::{PeerMessage, PeerStatus};
-use crate::proposer::Proposer;
+use crate::raft_node::proposer::Proposer;
 use crate::raft_node::{RaftMessage, RaftStatus, ReadReply};
 
 /// The interval at which the leader looks for expired leases.

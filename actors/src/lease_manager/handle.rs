@@ -16,8 +16,8 @@ use super::{LEASES_PER_PAGE, LeaseDeadline, LeaseMessage};
 use crate::framework::{Mailbox, Published};
 use crate::mvcc::{MvccHandle, MvccMessage};
 use crate::peer_transport::{PeerMessage, PeerStatus, ask_peer};
-use crate::proposer::Proposer;
 use crate::raft_node::RaftStatus;
+use crate::raft_node::proposer::Proposer;
 
 /// Pause before a failed request to the same leader is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);

@@ -14,7 +14,9 @@ use castd_storage::mvcc::{
     Origin, Outcome, ScrubProgress, Store, View,
 };
 use castd_storage::pacer::Hurry;
+use castd_storage::quota::{LEASE_COST_BYTES, Quota, put_cost_bytes, txn_cost_bytes};
 use castd_storage::snapshot::Export;
+use castd_storage::summary::{Detail, Summary};
 use castd_storage::wal::Identity;
 use castd_storage::{Error, InjectedFault, LogIndex, Term, is_injected};
 use tokio::sync::oneshot;
@@ -33,10 +35,8 @@ use crate::checkpointer::CheckpointerHandle;
 use crate::compactor::{CompactorMessage, HashRequest};
 use crate::framework::{Actor, Context, Mailbox, Published, Publisher, ThreadInbox};
 use crate::lease_manager::LeaseMessage;
-use crate::quota::{LEASE_COST_BYTES, Quota, put_cost_bytes, txn_cost_bytes};
 use crate::raft_node::RaftCompletion;
 use crate::storage_monitor::FailureReporter;
-use crate::summary::{Detail, Summary};
 use crate::watch_hub::HubMessage;
 
 /// Maximum size of the key-value pairs that Mvcc copies into one reply. Further pairs are

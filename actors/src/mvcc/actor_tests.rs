@@ -14,6 +14,7 @@ use castd_storage::cluster::ClusterState;
 use castd_storage::mvcc::{
     LeaseMeta, OperationKind, OperationName, Origin, Store, StoreMeta, View,
 };
+use castd_storage::quota::Quota;
 use castd_storage::snapshot::{Export, ReceivedSnapshot, SnapshotReceiver};
 use castd_storage::wal::Identity;
 use castd_storage::{ClusterId, EntryId, LogIndex, MemberId, Term};
@@ -30,7 +31,6 @@ use crate::compactor::CompactorMessage;
 use crate::framework::{Inbox, MailboxRegistry, Published, Publisher, Runtime, ThreadMailbox};
 use crate::lease_manager::LeaseMessage;
 use crate::mvcc::QueryReply;
-use crate::quota::Quota;
 use crate::raft_node::RaftCompletion;
 use crate::storage_monitor::FailureReporter;
 use crate::watch_hub::HubMessage;

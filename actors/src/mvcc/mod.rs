@@ -24,9 +24,7 @@ mod defragmentation;
 mod handle;
 mod messages;
 mod metrics;
-pub mod quota;
 mod reply;
-pub mod summary;
 
 #[cfg(test)]
 mod actor_model_tests;

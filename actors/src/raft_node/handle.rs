@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::{PromotionMetrics, RaftMessage, RaftStatus};
 use crate::framework::{Mailbox, Published};
 use crate::peer_transport::{PeerMessage, PeerStatus, ask_peer};
-use crate::proposer::Proposer;
+use crate::raft_node::proposer::Proposer;
 
 /// A peer counts as healthy once it has been connected for this long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);

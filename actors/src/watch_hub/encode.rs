@@ -11,15 +11,16 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use castd_proto::etcdserverpb::{ResponseHeader, WatchResponse};
-use castd_proto::mvccpb::{Event, event::EventType};
+use castd_proto::mvccpb::Event;
+use castd_proto::mvccpb::event::EventType;
 use castd_storage::block_file::{NoWait, WaitPolicy};
 use castd_storage::mvcc::{EventFilter, Record, View};
+use castd_storage::prefix::KeyPrefix;
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use super::{Chunk, DeferredEvents, EventCounts, PREFIX_BYTES, ViewSlot};
-use crate::prefix::KeyPrefix;
-use crate::unsent::UnsentBytes;
+use crate::framework::UnsentBytes;
 
 /// Usual size of a chunk: about one HTTP/2 frame.
 pub(super) const CHUNK_BYTES: usize = 16 * 1024;

@@ -35,7 +35,7 @@
 //! bounded number of requests. A chunk exceeds its usual size only if it contains an oversized
 //! response. After such a chunk, the shard sends nothing to the stream until the channel is empty.
 //!
-//! The events and chunks of all streams count in one [budget](crate::unsent). While it is full,
+//! The events and chunks of all streams count in one [budget](crate::framework::UnsentBytes). While it is full,
 //! chunks are small, and a large revision is only named: see [`DeferredEvents`].
 
 mod actor;
@@ -48,7 +48,6 @@ mod notify;
 mod options;
 mod pace;
 mod paged_slab;
-pub mod prefix;
 mod range_index;
 mod recent_reads;
 mod requests;
@@ -67,10 +66,13 @@ use bytes::{Buf, Bytes};
 use castd_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use castd_storage::auth::Access;
 use castd_storage::mvcc::{EventFilter, View};
+use castd_storage::prefix::KeyPrefix;
 use prost::Message;
 use smallvec::SmallVec;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use crate::mvcc::EventBatch;
 
 pub use actor::{HubEdges, WatchHub};
 pub use core::HubSettings;
@@ -80,9 +82,6 @@ pub use lag::LaggingWatchers;
 pub use metrics::HubMetrics;
 pub use pace::ReaderThread;
 pub use views::ViewSlot;
-
-use crate::mvcc::EventBatch;
-use crate::prefix::KeyPrefix;
 
 /// Identifies a watch stream.
 pub type StreamId = u64;

@@ -13,7 +13,7 @@ use super::encode::{
     COPIED_BYTES_MAX, ChunkSize, EncodedEvents, encode_event, encode_event_with_prev_kv,
 };
 use super::options::WatchOptions;
-use crate::unsent::UnsentBytes;
+use crate::framework::UnsentBytes;
 
 /// A request to read the next events of an unsynced watcher group from the store.
 #[derive(Debug)]

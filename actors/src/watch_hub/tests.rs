@@ -16,7 +16,8 @@ use castd_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest,
     WatchResponse,
 };
-use castd_proto::mvccpb::{Event, event::EventType};
+use castd_proto::mvccpb::Event;
+use castd_proto::mvccpb::event::EventType;
 use castd_storage::auth::Access;
 use castd_storage::block_file::MayWait;
 use castd_storage::checkpoint::{CheckpointJob, Reclaim};
@@ -34,9 +35,8 @@ use super::recent_reads::RecentReads;
 use super::store_read::{StoreEvents, StoreRead};
 use super::stream::RequiredRoom;
 use super::{Chunk, DeferredEvents, HubMetrics, HubSettings, StreamId, StreamRequest, ViewSlot};
-use crate::kept_views::KeptViews;
+use crate::framework::{KeptViews, UnsentBytes};
 use crate::mvcc::EventBatch;
-use crate::unsent::UnsentBytes;
 
 /// Size above which responses to watchers with `fragment` are split.
 const FRAGMENT_BYTES: usize = 1000;

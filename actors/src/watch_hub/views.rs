@@ -9,7 +9,7 @@ use std::time::Instant;
 use castd_storage::mvcc::View;
 use parking_lot::Mutex;
 
-use crate::kept_views::{KeptView, KeptViews};
+use crate::framework::{KeptView, KeptViews};
 
 /// Has the newest view with the events of certain revisions. Events that wait for a client refer to
 /// a slot instead of a view, so that the shard can replace or drop the view meanwhile.

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use castd_storage::mvcc::View;
+use castd_storage::prefix::KeyPrefix;
 use castd_storage::{KeyRange, Revision};
 use smallvec::SmallVec;
 
@@ -15,8 +16,7 @@ use super::encode::{ChunkSize, EncodedEvents, EventBlock, FoundEvents, RESPONSE_
 use super::options::WatchOptions;
 use super::paged_slab::PagedSlab;
 use super::range_index::RangeIndex;
-use crate::prefix::KeyPrefix;
-use crate::unsent::UnsentBytes;
+use crate::framework::UnsentBytes;
 
 /// Memory that a logged event uses in addition to its encoded bytes.
 const EVENT_OVERHEAD_BYTES: usize = 96;

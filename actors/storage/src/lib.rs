@@ -4,6 +4,10 @@
 //! |---|---|
 //! | [`mvcc`] | the key-value store with all its revisions, and immutable views of it |
 //! | [`cluster`] | members, alarms and cluster version |
+//! | [`cluster_version`] | the versions that members report |
+//! | [`majority`] | which data a majority of the voters have |
+//! | [`quota`] | the space quota, and the cost of a write |
+//! | [`summary`], [`prefix`] | requests and keys, shortened for logs and statistics |
 //! | [`v2`] | the keys of the v2 API |
 //! | [`auth`] | users, roles and permissions |
 //! | [`log_entry`] | the data of raft log entries |
@@ -27,6 +31,7 @@ pub mod auth;
 pub mod block_file;
 pub mod checkpoint;
 pub mod cluster;
+pub mod cluster_version;
 mod codec;
 pub mod damage;
 mod direct_io;
@@ -37,17 +42,21 @@ mod format1;
 mod ids;
 mod injected_faults;
 pub mod log_entry;
+pub mod majority;
 mod marks;
 pub mod mixed;
 pub mod mvcc;
 pub mod pacer;
 pub mod pinned;
+pub mod prefix;
+pub mod quota;
 mod revision;
 mod rules;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 pub mod snapshot;
 pub mod space;
+pub mod summary;
 pub mod v2;
 mod version;
 pub mod wal;

@@ -2,8 +2,8 @@
 
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use castd_actors::cluster_monitor::storage_version;
 use castd_actors::peer_transport::peer_error;
+use castd_storage::cluster_version::storage_version;
 use http::Method;
 use http::header::CONTENT_TYPE;
 use serde::Serialize;

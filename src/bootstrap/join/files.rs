@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use castd_actors::data_dir::{RealDataDir, has_checkpoint};
+use castd_actors::actor_system::data_dir::{RealDataDir, has_checkpoint};
 use castd_common::os::sync_parent;
 use castd_storage::MemberId;
 use castd_storage::disk::{Disk, RealDisk, private_file};

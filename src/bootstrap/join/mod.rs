@@ -18,8 +18,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use castd_actors::ActorSystem;
-use castd_actors::data_dir::OpenError;
+use castd_actors::actor_system::ActorSystem;
+use castd_actors::actor_system::data_dir::OpenError;
 use castd_proto::etcdserverpb::MemberPromoteRequest;
 use castd_storage::cluster::MemberInfo;
 use castd_storage::disk::RealDisk;
@@ -31,6 +31,7 @@ use crate::config::{Config, Url};
 use crate::data_dir::files::FileError;
 use endpoint::{CallError, Endpoint};
 use files::Intent;
+
 pub(crate) use files::has_data;
 pub(crate) use register::register;
 

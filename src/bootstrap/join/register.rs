@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use castd_actors::actor_system::InitialState;
+use castd_actors::actor_system::data_dir::InitialState;
 use castd_actors::peer_transport::Dialer;
 use castd_proto::etcdserverpb::{Member, MemberAddRequest, MemberRemoveRequest};
 use castd_storage::cluster::{ClusterState, MemberInfo};

@@ -4,7 +4,7 @@
 //! full, a stream gets one small chunk at a time.
 
 use bytes::Bytes;
-use castd_actors::unsent::{COUNTED_BYTES_MIN, UnsentBytes};
+use castd_actors::framework::{COUNTED_BYTES_MIN, UnsentBytes};
 use castd_common::go::with_go_text;
 use futures_util::StreamExt;
 use http::HeaderMap;

@@ -3,13 +3,13 @@
 use std::io;
 use std::time::Duration;
 
-use castd_actors::cluster_monitor::{Digest, Digests, Verdict};
 use castd_actors::peer_transport::{hash_answer, hash_request};
 use castd_client::{Client, ClientOptions};
 use castd_proto::castdpb::answer::HashKv;
 use castd_proto::etcdserverpb::HashKvRequest;
 use castd_storage::cluster::MemberInfo;
 use castd_storage::etcd::{EtcdError, StoredHistory};
+use castd_storage::majority::{Digest, Digests, Verdict};
 use castd_storage::{Error, MemberId};
 use futures_util::future::try_join_all;
 use http::StatusCode;

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use castd_actors::actor_system::data_dir::{MemberFiles, OpenError};
 use castd_actors::cluster_monitor::Quarantine;
-use castd_actors::data_dir::{MemberFiles, OpenError};
 use castd_actors::peer_transport::Dialer;
 use castd_client::ClientOptions;
 use castd_common::cli::human_bytes;

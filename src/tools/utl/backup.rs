@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_actors::data_dir::repeat_while_changing;
+use castd_actors::actor_system::data_dir::repeat_while_changing;
 use castd_common::cli::Backup;
 use castd_common::cli::{Failure, Progress, non_empty};
 use castd_common::os::{raise_open_files_limit, sync_parent};

@@ -6,7 +6,7 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use aws_lc_rs::digest::{Context, SHA256};
-use castd_actors::data_dir::{MemberFiles, OpenError, Salvaged};
+use castd_actors::actor_system::data_dir::{MemberFiles, OpenError, Salvaged};
 use castd_common::cli::{Failure, Progress};
 use castd_common::os::{create_private, raise_open_files_limit, sync_parent};
 use castd_storage::EtcdVersion;

@@ -7,10 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use aws_lc_rs::digest::SHA256_OUTPUT_LEN;
-use castd_actors::actor_system::create;
+use castd_actors::actor_system::data_dir::create;
 use castd_bbolt::Database;
-use castd_common::cli::Restore;
-use castd_common::cli::{Column, Failure, Format, Progress, human_bytes, non_empty};
+use castd_common::cli::{Column, Failure, Format, Progress, Restore, human_bytes, non_empty};
 use castd_common::logging::{Json, plain_io_error as plain};
 use castd_common::os::sync_parent;
 use castd_common::restore::start_above;

@@ -4,18 +4,18 @@ mod process;
 mod turns;
 mod wal_queue;
 
-use castd_actors::actor_system::InitialState;
+use castd_actors::actor_system::data_dir::InitialState;
 use castd_actors::lease_manager::LeaseSettings;
 use castd_proto::etcdserverpb::PutRequest;
 use castd_storage::sim::SimDisk;
 use castd_storage::wal::Identity;
 
+use crate::time::{MS, Nanos};
+
 pub(crate) use process::{
     ActorKind, ELECTION, ExitReason, HEARTBEAT, HashChecks, MemberConfig, Process,
 };
 pub(crate) use wal_queue::DiskWork;
-
-use crate::time::{MS, Nanos};
 
 pub(crate) struct Member {
     pub(crate) identity: Identity,

@@ -167,10 +167,16 @@ impl Process {
             *member;
         let exit_reason: Arc<Mutex<Option<ExitReason>>> = Arc::default();
         disk.end_watches();
-        let mut opened =
-            castd_actors::sim::open(disk, config.segment_bytes, identity, initial_state, false)
-                .map_err(|error| error.to_string())?;
-        castd_actors::sim::watch(disk).map_err(|error| error.to_string())?;
+        let mut opened = castd_actors::actor_system::data_dir::sim::open(
+            disk,
+            config.segment_bytes,
+            identity,
+            initial_state,
+            false,
+        )
+        .map_err(|error| error.to_string())?;
+        castd_actors::actor_system::data_dir::sim::watch(disk)
+            .map_err(|error| error.to_string())?;
         if let Some(request) = member.damage.clone() {
             opened
                 .store

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::rc::Rc;
 
-use castd_actors::actor_system::InitialState;
+use castd_actors::actor_system::data_dir::InitialState;
 use castd_actors::cluster_monitor::Quarantine;
 use castd_actors::compactor::AutoCompaction;
 use castd_actors::mvcc::CheckpointPolicy;

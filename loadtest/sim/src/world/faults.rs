@@ -1,7 +1,7 @@
 //! Applies faults to the world.
 
+use castd_actors::actor_system::data_dir::sim;
 use castd_actors::raft_node::LogStore;
-use castd_actors::sim;
 use castd_storage::sim::{DirLoss, SimDisk};
 use raft::Storage;
 use rand::RngExt;

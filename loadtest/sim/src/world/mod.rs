@@ -15,25 +15,26 @@ mod voter_crash;
 
 use std::collections::{BTreeMap, BinaryHeap};
 
-use castd_actors::actor_system::InitialState;
+use castd_actors::actor_system::data_dir::InitialState;
 use castd_storage::cluster::{ClusterState, MemberInfo};
 use castd_storage::wal::Identity;
 use castd_storage::{ClusterId, MemberId};
 use rand::RngExt;
 
 use self::calls::Calls;
-pub(crate) use self::events::Event;
 use self::events::ScheduledEvent;
-pub(crate) use self::monitor::Monitor;
-pub(crate) use self::narrow_link::NarrowLink;
 use self::network::Network;
-pub(crate) use self::processes::Termination;
 use crate::clients::Client;
 use crate::fault::FaultProfile;
 use crate::member::{ActorKind, DiskWork, Member, MemberClock, MemberConfig};
 use crate::random::RandomSource;
 use crate::time::{FOREVER, MS, Nanos, SECOND, US};
 use crate::trace::Trace;
+
+pub(crate) use self::events::Event;
+pub(crate) use self::monitor::Monitor;
+pub(crate) use self::narrow_link::NarrowLink;
+pub(crate) use self::processes::Termination;
 
 /// Longest turn of an actor that [`Fault::SlowActor`](crate::fault::Fault::SlowActor) slows down.
 const SLOW_TURN_MAX: Nanos = 3 * SECOND;

@@ -4,8 +4,7 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use castd_actors::framework::{Held, Pool};
-use castd_actors::unsent::UnsentBytes;
+use castd_actors::framework::{Held, Pool, UnsentBytes};
 use castd_proto::etcdserverpb::ResponseHeader;
 use parking_lot::Mutex;
 use smallvec::SmallVec;

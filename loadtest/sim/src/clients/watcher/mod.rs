@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use castd_actors::watch_hub::StreamRequest;
-use castd_actors::{Chunk, WatchStreamHandle};
+use castd_actors::watch_hub::{Chunk, WatchStreamHandle};
 use castd_check::{Key, Recording, WatchSession};
 use castd_proto::etcdserverpb::WatchResponse;
 use castd_storage::auth::Access;

@@ -3,7 +3,8 @@
 
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
-use castd_storage::mvcc::DbSizes;
+
+use crate::mvcc::DbSizes;
 
 /// Bytes that a put counts against the quota in addition to its key and value, as in etcd.
 const KEY_OVERHEAD_BYTES: u64 = 256;

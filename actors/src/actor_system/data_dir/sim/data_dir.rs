@@ -12,7 +12,7 @@ use castd_storage::wal::{
     WalError, WalOptions, create_on, exists_on, open_at_snapshot_on, open_on,
 };
 
-use crate::data_dir::{DataDir, InitialState, OpenError, Opened, open_in};
+use crate::actor_system::data_dir::{DataDir, InitialState, OpenError, Opened, open_in};
 
 const WAL_DIR: &str = "/member/wal";
 const SNAP_DIR: &str = "/member/snap";
@@ -20,12 +20,12 @@ const SNAP_DIR: &str = "/member/snap";
 const COVERED_ENTRIES_MAX: u64 = 16;
 
 /// Opens or creates a member's data on a simulated disk, as
-/// [`data_dir::open`](crate::data_dir::open) does in real directories. `segment_bytes` is the size
+/// [`data_dir::open`](crate::actor_system::data_dir::open) does in real directories. `segment_bytes` is the size
 /// of the log's segments. Unlike on a real disk, no background thread preallocates segments. The
 /// thread that writes the log does that itself.
 ///
 /// # Errors
-/// As for [`data_dir::open`](crate::data_dir::open).
+/// As for [`data_dir::open`](crate::actor_system::data_dir::open).
 pub fn open(
     disk: &SimDisk,
     segment_bytes: u64,

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use crate::framework::{Held, Pool};
+use super::{Held, Pool};
 
 /// The budget ignores smaller buffers, because they add little to the memory of their gRPC stream.
 pub const COUNTED_BYTES_MIN: usize = 1 << 10;

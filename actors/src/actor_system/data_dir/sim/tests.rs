@@ -17,8 +17,8 @@ use proptest::prelude::*;
 use raft::eraftpb::{Entry, HardState};
 use raft::{GetEntriesContext, Storage};
 
-use crate::data_dir::{InitialState, Opened};
-use crate::sim::open;
+use crate::actor_system::data_dir::sim::open;
+use crate::actor_system::data_dir::{InitialState, Opened};
 
 const IDENTITY: Identity = Identity { cluster_id: ClusterId::new(9), member_id: MemberId::new(2) };
 const SEGMENT_BYTES: u64 = 8 << 10;
@@ -149,7 +149,7 @@ impl World {
         world
     }
 
-    fn try_open(&self) -> Result<Opened, crate::data_dir::OpenError> {
+    fn try_open(&self) -> Result<Opened, crate::actor_system::data_dir::OpenError> {
         open(&self.disk, SEGMENT_BYTES, IDENTITY, &InitialState::Bootstrap(cluster()), false)
     }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use castd_storage::mvcc::View;
 use parking_lot::Mutex;
 
-use crate::framework::{Held, Pool, Stalled};
+use super::{Held, Pool, Stalled};
 
 /// A watcher or a response keeps a view at most this long, so that the view's files are freed.
 const LIFETIME: Duration = Duration::from_secs(60);

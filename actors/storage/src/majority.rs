@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 
 use castd_proto::castdpb::answer;
-use castd_storage::MemberId;
-use castd_storage::cluster::quorum;
+
+use crate::MemberId;
+use crate::cluster::quorum;
 
 /// A hash of a member's data, with the revisions that it covers. Members with equal digests have
 /// the same data.
