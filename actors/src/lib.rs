@@ -14,16 +14,18 @@
 //! | [`storage_monitor`] | decides whether a failure of the storage ends the member |
 //! | [`peer_transport`] | connections to the other members |
 //!
-//! Five modules have no actor. [`data_dir`] opens a member's data. [`actor_system`] starts the
-//! actors, and is the API for the network services. [`framework`] has the mailboxes, and the driver
-//! that runs an actor. [`unsent`] and [`kept_views`] limit the memory that slow clients hold.
+//! The crate has three floors, and a test checks their imports:
 //!
-//! The store, the file formats and the other code that needs no actors are in [`castd_storage`].
-//! Each module here re-exports the related items of that crate.
+//! | floor | has | may import |
+//! |---|---|---|
+//! | [`actor_system`] | the wiring, the start, the data directory, and the API for the network services | all below |
+//! | the eleven actors | each actor's core, its `step` and its tests | the floor below |
+//! | [`messages`], [`framework`] | what actors send and publish; the mailboxes, and the driver that runs an actor | no actor |
 //!
-//! Actors send messages through bounded mailboxes, and publish immutable states. Only the holder of
-//! a [`framework::Publisher`] can replace such a state. CONCURRENCY.md lists the few other places
-//! where threads share memory.
+//! So `messages/` and one folder are enough to understand an actor. The store, the file formats and
+//! the other code that needs no actors are in [`castd_storage`], which every floor may import.
+//!
+//! CONCURRENCY.md lists the few places where threads share memory.
 
 #![forbid(unsafe_code)]
 
@@ -32,8 +34,11 @@ pub mod apply_loop;
 pub mod checkpointer;
 pub mod cluster_monitor;
 pub mod compactor;
+#[cfg(test)]
+mod floors_tests;
 pub mod framework;
 pub mod lease_manager;
+pub mod messages;
 pub mod mvcc;
 pub mod peer_transport;
 pub mod raft_node;

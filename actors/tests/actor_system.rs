@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use castd_actors::actor_system::data_dir::{InitialState, RealDataDir, open};
 use castd_actors::actor_system::{ActorSystem, ActorSystemConfig, Running, WatchThreads, start};
+use castd_actors::messages::watch_hub::{Chunk, StreamRequest};
 use castd_actors::mvcc::CheckpointPolicy;
-use castd_actors::watch_hub::{Chunk, StreamRequest};
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
@@ -60,7 +60,7 @@ fn start_with(dir: &Path, config: &ActorSystemConfig) -> (ActorSystem, Running) 
 
 /// Stops the member, so that its directory can be opened again.
 fn stop(running: Running) {
-    running.stop().stop().expect("no checkpoint panicked");
+    running.stop().stop();
 }
 
 fn put(key: &str, value: &str) -> Op {

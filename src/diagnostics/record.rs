@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use castd_actors::mvcc::CommitNotice;
-use castd_actors::watch_hub::Chunk;
+use castd_actors::messages::reply::CommitNotice;
+use castd_actors::messages::watch_hub::Chunk;
 use castd_storage::prefix::KeyPrefix;
 use castd_storage::summary::Summary;
 use http::HeaderMap;

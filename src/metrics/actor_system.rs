@@ -2,7 +2,7 @@
 
 use castd_actors::actor_system::ActorSystem;
 use castd_actors::framework::MailboxStats;
-use castd_actors::raft_node::RaftStatus;
+use castd_actors::messages::raft_node::RaftStatus;
 use castd_proto::etcdserverpb::AlarmType;
 use castd_storage::MemberId;
 use castd_storage::mixed::checks_outer_ranges;

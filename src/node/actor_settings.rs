@@ -4,11 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use castd_actors::actor_system::MembershipRules;
 use castd_actors::actor_system::data_dir::RealDataDir;
-use castd_actors::actor_system::{ActorSystemConfig, MembershipRules, PeerConfig};
-use castd_actors::cluster_monitor::{MonitorSettings, Quarantine};
+use castd_actors::actor_system::{ActorSystemConfig, PeerConfig};
+use castd_actors::cluster_monitor::MonitorSettings;
 use castd_actors::compactor::{AutoCompaction, ScrubPace};
 use castd_actors::framework::FatalReport;
+use castd_actors::messages::cluster_monitor::Quarantine;
 use castd_actors::mvcc::CheckpointPolicy;
 use castd_actors::peer_transport::{Dialer, EtcdLimits};
 use castd_actors::storage_monitor::StorageSettings;

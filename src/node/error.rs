@@ -4,8 +4,8 @@ use std::io;
 
 use castd_actors::actor_system::StartError;
 use castd_actors::actor_system::data_dir::OpenError;
-use castd_actors::cluster_monitor::InitialCheckError;
-use castd_actors::storage_monitor::StorageExit;
+use castd_actors::messages::cluster_monitor::InitialCheckError;
+use castd_actors::messages::storage_monitor::StorageExit;
 use castd_storage::damage::Damage;
 use castd_storage::failure::is_disk_full;
 use castd_storage::pinned::{DirLost, DirReplaced};

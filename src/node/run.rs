@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use castd_actors::actor_system::data_dir::{InitialState, OpenError, Opened, RealDataDir, open};
 use castd_actors::actor_system::{ActorSystem, StartError, start};
-use castd_actors::cluster_monitor::Quarantine;
+use castd_actors::messages::cluster_monitor::Quarantine;
 use castd_actors::peer_transport::Dialer;
 use castd_storage::cluster::ClusterState;
 use castd_storage::disk::RealDisk;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use actix_rt::SystemRunner;
+use castd_actors::actor_system::CheckpointerThread;
 use castd_actors::actor_system::{ActorSystem, LastCheckpoint, Running};
-use castd_actors::checkpointer::Checkpointer;
 use castd_actors::framework::Arbiters;
 use castd_storage::MemberId;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -75,9 +75,8 @@ impl Held {
 }
 
 /// Waits in the background until the requested checkpoints are written.
-fn finish(checkpointer: Checkpointer) -> JoinHandle<()> {
-    // An actor's panic has ended the process, so there is no error.
-    spawn_blocking(move || drop(checkpointer.stop()))
+fn finish(checkpointer: CheckpointerThread) -> JoinHandle<()> {
+    spawn_blocking(move || checkpointer.stop())
 }
 
 /// Transfers leadership to another voter, if this member is the leader. Called while clients are

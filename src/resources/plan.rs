@@ -8,8 +8,8 @@
 use std::fmt;
 use std::num::NonZero;
 
-use castd_actors::actor_system::{Budgets, WatchThreads};
-use castd_actors::raft_node::RaftBudgets;
+use castd_actors::actor_system::WatchThreads;
+use castd_actors::messages::budgets::{Budgets, RaftBudgets};
 use castd_storage::mvcc::KeyBudget;
 use rustix::process::{Resource, getrlimit};
 

@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 
-use castd_actors::actor_system::{Budgets, StartError};
+use castd_actors::actor_system::StartError;
 use castd_actors::framework::{Published, Publisher};
+use castd_actors::messages::budgets::Budgets;
 use castd_storage::block_file::{CacheMetrics, ValueCache};
 use prometheus::Registry;
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
-use castd_actors::mvcc::Withdrawal;
+use castd_actors::messages::reply::Withdrawal;
 use futures_util::{FutureExt, TryFutureExt};
 use http::{Request, Response, Version};
 use http_body_util::Either;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use castd_actors::watch_hub::LaggingWatchers;
+use castd_actors::messages::watch_hub::LaggingWatchers;
 use castd_proto::castdpb::{ActivityRequest, ActivityResponse, LaggingStream};
 use castd_storage::summary::Summary;
 use castd_storage::{Code, KeyRange};

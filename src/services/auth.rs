@@ -1,6 +1,6 @@
 //! The Auth service: users, roles and logins.
 
-use castd_actors::apply_loop::split_token;
+use castd_actors::messages::apply_loop::split_token;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use castd_actors::apply_loop::split_token;
-use castd_actors::watch_hub::CreatedRevision;
+use castd_actors::messages::apply_loop::split_token;
+use castd_actors::messages::watch_hub::CreatedRevision;
 use castd_proto::etcdserverpb::ResponseHeader;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_storage::auth::{Access, Caller, Secret};

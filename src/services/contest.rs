@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castd_actors::actor_system::ActorSystem;
-use castd_actors::watch_hub::{Chunk, StreamRequest, WatchStreamHandle};
+use castd_actors::messages::watch_hub::{Chunk, StreamRequest, WatchStreamHandle};
 use castd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castd_actors::framework::{Held, KeptView};
-use castd_actors::watch_hub::Chunk;
+use castd_actors::messages::watch_hub::Chunk;
 use castd_storage::mvcc::{MessagePlan, PIECE_BYTES, Piece, Position, View};
 use castd_storage::{Code, Error};
 use futures_util::StreamExt;

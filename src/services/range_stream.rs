@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use castd_actors::watch_hub::Chunk;
+use castd_actors::messages::watch_hub::Chunk;
 use castd_proto::etcdserverpb::range_request::SortTarget;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use castd_storage::auth::Caller;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use castd_actors::framework::UnsentBytes;
-use castd_actors::watch_hub::Chunk;
+use castd_actors::messages::watch_hub::Chunk;
 use castd_storage::Code;
 use futures_util::future::ready;
 use futures_util::{StreamExt, TryStreamExt, stream};

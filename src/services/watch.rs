@@ -9,8 +9,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use castd_actors::watch_hub::{Chunk, StreamRequest, WatchStreamHandle};
-use castd_actors::watch_hub::{DeferredEvents, REQUEST_BATCH_MAX};
+use castd_actors::messages::watch_hub::{
+    Chunk, DeferredEvents, REQUEST_BATCH_MAX, StreamRequest, WatchStreamHandle,
+};
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
 use castd_storage::Error;

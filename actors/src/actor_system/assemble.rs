@@ -9,56 +9,54 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use castd_storage::block_file::BlockFiles;
-use castd_storage::checkpoint::{CheckpointStore, CheckpointWritten, StoreError};
+use castd_storage::checkpoint::CheckpointStore;
 use castd_storage::cluster::ClusterState;
 use castd_storage::cluster_version::Version;
 use castd_storage::disk::Disk;
 use castd_storage::log_entry::first_proposal_id;
 use castd_storage::mvcc::{HashKv, LeaseMeta, Store, View};
 use castd_storage::v2::V2Store;
-use castd_storage::wal::{Identity, Wal, WalError};
+use castd_storage::wal::{Identity, Wal};
 use castd_storage::{LogIndex, MemberId};
 use prometheus::Registry;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::config::{ActorSystemConfig, PeerConfig};
 use super::handle::Shared;
+use super::leases::KEEP_ALIVES_MAX;
 use super::mailboxes::{MVCC_QUERIES_MAX, Mailboxes, mailboxes};
+use super::promotion_metrics::PromotionMetrics;
 use crate::actor_system::ActorSystem;
 use crate::actor_system::data_dir::Opened;
-use crate::apply_loop::{ApplyCore, ApplyEdges, ApplyLoop, ApplyMessage, SimpleTokens, TokenUse};
-use crate::checkpointer::{
-    CheckpointEvents, CheckpointMetrics, CheckpointWriter, CheckpointerHandle, checkpoint_writer,
-};
-use crate::cluster_monitor::{
-    ClusterMonitor, MonitorEdges, MonitorMessage, MonitorMetrics, MonitorStatus, StoreHashes,
-};
-use crate::compactor::{Compactor, CompactorEdges, CompactorMessage, CompactorSettings, Schedule};
+use crate::apply_loop::{ApplyCore, ApplyEdges, ApplyLoop};
+use crate::checkpointer::{CheckpointEdges, CheckpointMetrics, Checkpointer};
+use crate::cluster_monitor::{ClusterMonitor, MonitorEdges, MonitorMetrics};
+use crate::compactor::{Compactor, CompactorEdges, CompactorSettings, Schedule};
 use crate::framework::{
-    Clock, FatalReport, Inbox, Mailbox, MailboxRegistry, Published, Publisher, ThreadInbox,
-    ThreadMailbox, request_timeout,
+    Clock, FatalReport, Inbox, MailboxRegistry, Published, Publisher, ThreadInbox, ThreadMailbox,
+    request_timeout,
 };
 use crate::lease_manager::{
-    KEEP_ALIVES_MAX, KeepAliveQueue, KeepAliveSettings, LeaseCore, LeaseEdges, LeaseManager,
-    LeaseMessage, LeaseMetrics, LeaseSettings,
+    KeepAliveSettings, LeaseEdges, LeaseManager, LeaseMetrics, LeaseSettings,
 };
-use crate::mvcc::{
-    Mvcc, MvccEdges, MvccHandle, MvccMessage, MvccMetrics, MvccSettings, StoreCounters,
-};
-use crate::peer_transport::{
-    PeerEdges, PeerMessage, PeerMetrics, PeerService, PeerSettings, PeerStatus, ServiceEdges,
-    StoreSnapshots,
-};
-use crate::raft_node::proposer::Proposer;
-use crate::raft_node::{
-    LogStore, PromotionMetrics, RaftCompletion, RaftCore, RaftEdges, RaftInbound, RaftMessage,
-    RaftMetrics, RaftNode, RaftSettings, RaftStatus, Ticks,
-};
-use crate::storage_monitor::{
-    FailureInboxes, FailureReporter, StorageEdges, StorageExit, StorageMonitor,
-};
-use crate::wal_writer::{self, WalEvents, WalHandle, WalMetrics, WalWriter};
-use crate::watch_hub::{HubEdges, HubMessage, HubMetrics, HubSettings, WatchHubHandle};
+use crate::messages::apply_loop::{ApplyMessage, SimpleTokens, TokenUse};
+use crate::messages::checkpointer::CheckpointMessage;
+use crate::messages::cluster_monitor::{MonitorMessage, MonitorStatus};
+use crate::messages::compactor::{CompactorMessage, StoreHashes};
+use crate::messages::lease_manager::LeaseMessage;
+use crate::messages::mvcc::{MvccHandle, MvccMessage};
+use crate::messages::peer_transport::{PeerMessage, PeerStatus};
+use crate::messages::proposer::Proposer;
+use crate::messages::raft_node::{RaftCompletion, RaftInbound, RaftMessage, RaftStatus};
+use crate::messages::storage_monitor::{FailureInboxes, FailureReporter, StorageExit};
+use crate::messages::wal_writer::WalMessage;
+use crate::messages::watch_hub::{HubMessage, WatchHubHandle};
+use crate::mvcc::{Mvcc, MvccEdges, MvccMetrics, MvccSettings, StoreCounters};
+use crate::peer_transport::{PeerEdges, PeerMetrics, PeerParts, PeerSettings, StoreSnapshots};
+use crate::raft_node::{LogStore, RaftCore, RaftEdges, RaftMetrics, RaftNode, RaftSettings, Ticks};
+use crate::storage_monitor::{StorageEdges, StorageMonitor};
+use crate::wal_writer::{WalEdges, WalMetrics, WalWriter};
+use crate::watch_hub::{HubEdges, HubMetrics, HubSettings};
 
 /// A read index request is sent again if it is still unanswered after this time, as in etcd.
 const READ_RETRY: Duration = Duration::from_millis(500);
@@ -122,33 +120,20 @@ pub struct Assembled {
     /// Owns the key-value store.
     pub mvcc: Mvcc,
     /// The actor that writes the WAL.
-    pub wal: WalWriter<WalToRaft>,
+    pub wal: WalWriter,
     /// Writes checkpoints.
-    pub checkpoint_writer: CheckpointWriter,
+    pub checkpointer: Checkpointer,
     /// The arguments for PeerTransport's constructor.
     pub peers: PeerParts,
     /// The arguments for the constructors of WatchHub's shards.
     pub hub: HubParts,
-    pub(super) wal_handle: WalHandle,
-    pub(super) checkpointer: CheckpointerHandle,
+    pub(super) checkpointer_mailbox: ThreadMailbox<CheckpointMessage>,
 }
 
 impl std::fmt::Debug for Assembled {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Assembled").field("actors", &self.actors).finish_non_exhaustive()
     }
-}
-
-/// The arguments for PeerTransport's constructor.
-pub struct PeerParts {
-    /// PeerTransport's settings.
-    pub settings: PeerSettings,
-    /// The mailboxes and shared state through which PeerTransport talks to other actors.
-    pub edges: PeerEdges,
-    /// PeerTransport's inbox.
-    pub messages: Inbox<PeerMessage>,
-    /// PeerTransport's metrics.
-    pub metrics: PeerMetrics,
 }
 
 /// The arguments for the constructors of WatchHub's shards.
@@ -227,18 +212,16 @@ pub fn assemble(
         Assembler { identity, config, incarnation, mailboxes, published, proposer, mvcc, failures };
 
     // Create each actor with its inboxes and its publishers.
-    let (wal_handle, wal) = assembler.wal(opened.wal, &mailbox_registry)?;
+    let wal = assembler.wal_writer(opened.wal, inboxes.wal_writer)?;
     let block_files = opened.checkpoints.block_files();
     store.set_block_files(block_files.clone());
-    let (checkpointer, checkpoint_writer) =
-        assembler.checkpoint_writer(opened.checkpoints, &mailbox_registry)?;
+    let checkpointer = assembler.checkpointer(opened.checkpoints, inboxes.checkpointer)?;
+    let checkpointer_mailbox = assembler.mailboxes.checkpointer.clone();
     let mvcc_metrics = MvccMetrics::new(&config.registry)?;
     let store_counters = mvcc_metrics.counters.clone();
-    let mvcc =
-        assembler.mvcc(store, view, log.last(), checkpointer.clone(), inboxes.mvcc, mvcc_metrics);
+    let mvcc = assembler.mvcc(store, view, log.last(), inboxes.mvcc, mvcc_metrics);
     let raft_inboxes = (inboxes.raft_requests, inboxes.raft_inbound, inboxes.raft_completions);
-    let raft_node =
-        assembler.raft_node(log, applied, wal_handle.clone(), raft_inboxes, raft_status)?;
+    let raft_node = assembler.raft_node(log, applied, raft_inboxes, raft_status)?;
     let lease_manager = assembler.lease_manager(opened.leases, inboxes.lease_manager)?;
     let compactor = assembler.compactor(inboxes.compactor, compaction_hashes);
     let cluster_monitor = assembler.cluster_monitor(inboxes.cluster_monitor, monitor_status)?;
@@ -247,13 +230,8 @@ pub fn assemble(
     let peers = assembler.peers(&cluster, inboxes.peer_transport, block_files, peer_status)?;
     let apply_loop =
         assembler.apply_loop(cluster, (inboxes.apply_loop, inboxes.token_uses), tokens, v2);
-    let actors = assembler.actors(
-        mailbox_registry,
-        &peers,
-        wal_handle.clone(),
-        opened.wal_client_urls,
-        store_counters,
-    )?;
+    let actors =
+        assembler.actors(mailbox_registry, &peers, opened.wal_client_urls, store_counters)?;
     Ok(Assembled {
         actors,
         raft_node,
@@ -265,11 +243,10 @@ pub fn assemble(
         storage_exit,
         mvcc,
         wal,
-        checkpoint_writer,
+        checkpointer,
         peers,
         hub,
-        wal_handle,
-        checkpointer,
+        checkpointer_mailbox,
     })
 }
 
@@ -294,30 +271,27 @@ impl Assembler<'_> {
         &self.config.registry
     }
 
-    /// Creates the WalWriter actor and the handle for sending to it.
-    fn wal(
+    fn wal_writer(
         &self,
         wal: Wal,
-        mailbox_registry: &MailboxRegistry,
-    ) -> Result<(WalHandle, WalWriter<WalToRaft>), StartError> {
-        let events = WalToRaft {
+        inbox: ThreadInbox<WalMessage>,
+    ) -> Result<WalWriter, StartError> {
+        let edges = WalEdges {
             raft: self.mailboxes.raft_completions.clone(),
             failures: self.failures.clone(),
         };
-        let metrics = WalMetrics::new(self.metrics_registry())?;
-        let capacity = wal_writer::MAILBOX_CAPACITY;
-        Ok(wal_writer::writer(wal, mailbox_registry, capacity, events, metrics))
+        Ok(WalWriter::new(wal, edges, inbox, WalMetrics::new(self.metrics_registry())?))
     }
 
-    fn checkpoint_writer(
+    fn checkpointer(
         &self,
         checkpoints: Box<dyn CheckpointStore>,
-        mailbox_registry: &MailboxRegistry,
-    ) -> Result<(CheckpointerHandle, CheckpointWriter), StartError> {
-        let events =
-            CheckpointToMvcc { mvcc: self.mailboxes.mvcc.clone(), failures: self.failures.clone() };
+        inbox: ThreadInbox<CheckpointMessage>,
+    ) -> Result<Checkpointer, StartError> {
+        let edges =
+            CheckpointEdges { mvcc: self.mailboxes.mvcc.clone(), failures: self.failures.clone() };
         let metrics = CheckpointMetrics::register(self.metrics_registry())?;
-        Ok(checkpoint_writer(checkpoints, Box::new(events), metrics, mailbox_registry))
+        Ok(Checkpointer::new(checkpoints, edges, inbox, metrics))
     }
 
     /// Creates the Mvcc actor. `replay_end` is the last index in the raft log at startup.
@@ -326,7 +300,6 @@ impl Assembler<'_> {
         store: Store,
         view: Publisher<View>,
         replay_end: LogIndex,
-        checkpointer: CheckpointerHandle,
         inbox: ThreadInbox<MvccMessage>,
         metrics: MvccMetrics,
     ) -> Mvcc {
@@ -335,7 +308,7 @@ impl Assembler<'_> {
             leases: self.mailboxes.lease_manager.clone(),
             hub: self.mailboxes.hub_events.clone(),
             compactor: self.mailboxes.compactor.clone(),
-            checkpointer,
+            checkpointer: self.mailboxes.checkpointer.clone(),
             failures: self.failures.clone(),
             budgets: self.config.budgets.clone(),
         };
@@ -353,14 +326,13 @@ impl Assembler<'_> {
         &self,
         log: LogStore,
         applied: LogIndex,
-        wal: WalHandle,
         (requests, inbound, completions): RaftInboxes,
         status: Publisher<RaftStatus>,
     ) -> Result<RaftNode, StartError> {
         let settings =
             raft_settings(self.config, self.incarnation, self.identity.member_id, applied);
         let edges = RaftEdges {
-            wal,
+            wal: self.mailboxes.wal_writer.clone(),
             apply: self.mailboxes.apply_loop.clone(),
             peers: self.mailboxes.peer_transport.clone(),
             reachable: self.published.peer_status.clone(),
@@ -414,8 +386,10 @@ impl Assembler<'_> {
         let clock = &self.incarnation.clock;
         let (lease_settings, keep_alive_settings) = lease_settings(self.config);
         Ok(LeaseManager::new(
-            LeaseCore::new(lease_settings, leases, clock.now_ms()),
-            KeepAliveQueue::new(keep_alive_settings),
+            lease_settings,
+            keep_alive_settings,
+            leases,
+            clock.now_ms(),
             edges,
             messages,
             LeaseMetrics::new(self.metrics_registry())?,
@@ -542,7 +516,6 @@ impl Assembler<'_> {
             settings,
             edges: PeerEdges {
                 raft: self.mailboxes.raft_inbound.clone(),
-                transport: self.mailboxes.peer_transport.clone(),
                 status,
                 known_callers,
                 view: self.published.view.clone(),
@@ -561,7 +534,6 @@ impl Assembler<'_> {
         self,
         mailbox_registry: MailboxRegistry,
         peers: &PeerParts,
-        wal: WalHandle,
         wal_client_urls: BTreeMap<MemberId, Vec<String>>,
         store_counters: StoreCounters,
     ) -> Result<ActorSystem, StartError> {
@@ -571,7 +543,7 @@ impl Assembler<'_> {
             identity: self.identity,
             raft_requests: self.mailboxes.raft_requests,
             mvcc: self.mvcc,
-            wal,
+            wal: self.mailboxes.wal_writer,
             failures: self.failures,
             settle_permit: Arc::new(Semaphore::new(1)),
             lease_manager: self.mailboxes.lease_manager,
@@ -599,23 +571,12 @@ impl Assembler<'_> {
             lease_ttl_min_s: lease_ttl_min_s(self.config.election),
             request_timeout: request_timeout(self.config.election),
         };
-        let actors = ActorSystem {
+        Ok(ActorSystem {
             shared: Arc::new(shared),
             proposer: self.proposer,
             watch_hub: WatchHubHandle::new(self.mailboxes.hub_requests),
             peer_service: None,
-        };
-        // PeerService needs a clone of the handle to answer the requests of peers. So the handle is
-        // built first without the service, and the service is added afterwards.
-        let edges = ServiceEdges {
-            raft: self.mailboxes.raft_inbound,
-            transport: actors.shared.peer_transport.clone(),
-            view: actors.shared.view.clone(),
-            status: actors.shared.peer_status.clone(),
-            questions: Arc::new(actors.clone()),
-        };
-        let service = PeerService::new(peers.settings.clone(), edges, peers.metrics.clone());
-        Ok(ActorSystem { peer_service: Some(service), ..actors })
+        })
     }
 }
 
@@ -675,45 +636,4 @@ fn lease_ttl_min_s(election: Duration) -> i64 {
     let ttl_ms = (election.as_millis() * 3).div_ceil(2);
     let ttl_s = ttl_ms.div_ceil(1000);
     i64::try_from(ttl_s).unwrap_or(i64::MAX)
-}
-
-/// Tells RaftNode which entries are durable.
-pub struct WalToRaft {
-    raft: Mailbox<RaftCompletion>,
-    failures: FailureReporter,
-}
-
-impl WalEvents for WalToRaft {
-    fn persisted(&mut self, ready_number: u64) {
-        self.raft.send_blocking(RaftCompletion::Persisted { ready: ready_number });
-    }
-
-    fn failed(&mut self, error: WalError) {
-        self.failures.report_stop("wal_writer", error.into());
-    }
-}
-
-/// Tells Mvcc which checkpoints are durable.
-struct CheckpointToMvcc {
-    mvcc: ThreadMailbox<MvccMessage>,
-    failures: FailureReporter,
-}
-
-impl CheckpointEvents for CheckpointToMvcc {
-    fn written(&mut self, checkpoint: CheckpointWritten) {
-        if !checkpoint.is_abandoned {
-            tracing::info!(
-                applied_index = checkpoint.applied_index.get(),
-                took = ?checkpoint.took,
-                bytes_written = checkpoint.bytes_written,
-                files = checkpoint.files,
-                "wrote a checkpoint"
-            );
-        }
-        self.mvcc.send_blocking(MvccMessage::CheckpointWritten(checkpoint));
-    }
-
-    fn failed(&mut self, error: StoreError) {
-        self.failures.report_stop("checkpointer", error.into());
-    }
 }

@@ -4,16 +4,16 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_storage::mvcc::KeyBudget;
 use castd_storage::quota::Quota;
 use prometheus::Registry;
 
+use super::membership::MembershipRules;
 use crate::cluster_monitor::MonitorSettings;
 use crate::compactor::{AutoCompaction, ScrubPace};
 use crate::framework::{FatalReport, KeptViews, Pool, Published, UnsentBytes};
+use crate::messages::budgets::Budgets;
 use crate::mvcc::CheckpointPolicy;
 use crate::peer_transport::{Dialer, EtcdLimits};
-use crate::raft_node::{MembershipRules, RaftBudgets};
 use crate::storage_monitor::StorageSettings;
 
 /// Where WatchHub's shards run.
@@ -37,45 +37,6 @@ impl WatchThreads {
         match self {
             Self::Consensus => 0,
             Self::Own(shards) => shards.get(),
-        }
-    }
-}
-
-/// Memory limits of the keys and of the actors' queues, in bytes.
-#[derive(Clone, Copy, Debug)]
-pub struct Budgets {
-    /// Memory limits for keys and their history. The member reports them to its peers.
-    pub keys: KeyBudget,
-    /// Memory limits for the log entries that RaftNode holds in memory.
-    pub raft: RaftBudgets,
-    /// Memory limit for unsaved values. A value stays in memory until a checkpoint has written it
-    /// to disk.
-    pub unsaved_bytes: u64,
-    /// Memory limit for WatchHub's buffers of recent events, in each shard.
-    pub watch_log_bytes: u64,
-    /// Memory limit for the log entries that are queued for learners, summed over all learners.
-    pub learner_queues_bytes: u64,
-    /// Maximum capacity of a mailbox, in messages; at least 2. Only the simulator lowers this
-    /// value. It applies only to mailboxes whose senders can handle a full mailbox.
-    pub mailbox_capacity_max: usize,
-}
-
-impl Budgets {
-    /// The largest pool of pending writes. RaftNode's mailbox is sized to hold this many bytes of
-    /// writes.
-    pub const PENDING_BYTES_MAX: u64 = 256 << 20;
-}
-
-impl Default for Budgets {
-    /// The budgets that tests and the simulator use.
-    fn default() -> Self {
-        Self {
-            keys: KeyBudget { used_bytes: u64::MAX, deleting_bytes: u64::MAX },
-            raft: RaftBudgets::with_backlog(128 << 20),
-            unsaved_bytes: 128 << 20,
-            watch_log_bytes: 16 << 20,
-            learner_queues_bytes: 64 << 20,
-            mailbox_capacity_max: usize::MAX,
         }
     }
 }

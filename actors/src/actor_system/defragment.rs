@@ -7,8 +7,9 @@ use castd_storage::pinned::DirFault;
 
 use crate::actor_system::ActorSystem;
 use crate::framework::run_blocking;
-use crate::mvcc::{MvccMessage, QueryReply};
-use crate::wal_writer::WalMessage;
+use crate::messages::mvcc::MvccMessage;
+use crate::messages::reply::QueryReply;
+use crate::messages::wal_writer::WalMessage;
 
 /// Number of records in one step of a defragmentation. A step blocks writes for about a
 /// millisecond.

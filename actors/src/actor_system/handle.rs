@@ -23,20 +23,29 @@ use castd_storage::{Error, LogIndex, MemberId, Term};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::service::Routes;
 
-use super::Budgets;
+use super::leases::LeaseHandle;
+use super::membership::{MembershipRules, RaftHandle};
+use super::promotion_metrics::PromotionMetrics;
+use super::proposal_check::ProposalCheck;
 use super::request_batcher::RequestBatcher;
-use crate::apply_loop::{ApplyMessage, SimpleTokens, TokenUse};
-use crate::cluster_monitor::{MonitorMessage, MonitorStatus, ProposalCheck, StoreHashes};
-use crate::compactor::CompactorMessage;
-use crate::framework::{Mailbox, MailboxRegistry, MailboxStats, Published, SendError};
-use crate::lease_manager::{LeaseHandle, LeaseMessage};
-use crate::mvcc::{CommitNotice, MvccHandle, StoreCounters, Withdrawal};
-use crate::peer_transport::{PeerMessage, PeerService, PeerSettings, PeerStatus};
-use crate::raft_node::proposer::Proposer;
-use crate::raft_node::{MembershipRules, PromotionMetrics, RaftHandle, RaftMessage, RaftStatus};
-use crate::storage_monitor::FailureReporter;
-use crate::wal_writer::WalHandle;
-use crate::watch_hub::{Chunk, LaggingWatchers, WatchHubHandle, WatchStreamHandle};
+use crate::framework::{
+    Mailbox, MailboxRegistry, MailboxStats, Published, SendError, ThreadMailbox,
+};
+use crate::messages::apply_loop::{ApplyMessage, SimpleTokens, TokenUse};
+use crate::messages::budgets::Budgets;
+use crate::messages::cluster_monitor::{MonitorMessage, MonitorStatus};
+use crate::messages::compactor::{CompactorMessage, StoreHashes};
+use crate::messages::lease_manager::LeaseMessage;
+use crate::messages::mvcc::MvccHandle;
+use crate::messages::peer_transport::{PeerMessage, PeerStatus};
+use crate::messages::proposer::Proposer;
+use crate::messages::raft_node::{RaftMessage, RaftStatus};
+use crate::messages::reply::{CommitNotice, Withdrawal};
+use crate::messages::storage_monitor::FailureReporter;
+use crate::messages::wal_writer::WalMessage;
+use crate::messages::watch_hub::{Chunk, LaggingWatchers, WatchHubHandle, WatchStreamHandle};
+use crate::mvcc::StoreCounters;
+use crate::peer_transport::{PeerService, PeerSettings};
 
 /// A handle to the running actors. Cheap to clone; usable from any thread.
 #[derive(Clone, Debug)]
@@ -44,8 +53,8 @@ pub struct ActorSystem {
     pub(super) shared: Arc<Shared>,
     pub(super) proposer: Proposer,
     pub(super) watch_hub: WatchHubHandle,
-    /// Serves the requests of peers. The service itself holds an `ActorSystem`, which is created
-    /// before the service. This field is `None` only in that `ActorSystem`.
+    /// Serves the requests of peers. `None` in the simulator, and in the `ActorSystem` that the
+    /// service itself holds.
     pub(super) peer_service: Option<PeerService>,
 }
 
@@ -56,7 +65,7 @@ pub(super) struct Shared {
     pub(super) identity: Identity,
     pub(super) raft_requests: Mailbox<RaftMessage>,
     pub(super) mvcc: MvccHandle,
-    pub(super) wal: WalHandle,
+    pub(super) wal: ThreadMailbox<WalMessage>,
     pub(super) failures: FailureReporter,
     /// Has one permit, so that only one `Settle` message waits for Mvcc or WalWriter.
     pub(super) settle_permit: Arc<Semaphore>,

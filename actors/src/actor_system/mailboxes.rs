@@ -7,18 +7,23 @@
 //!
 //! All other senders wait for room, or handle a refused message.
 
-use super::config::{ActorSystemConfig, Budgets};
-use crate::apply_loop::{ApplyMessage, TokenUse};
-use crate::cluster_monitor::MonitorMessage;
-use crate::compactor::CompactorMessage;
+use super::config::ActorSystemConfig;
 use crate::framework::{
     Inbox, Mailbox, MailboxRegistry, REQUEST_OVERHEAD_BYTES, ThreadInbox, ThreadMailbox,
 };
-use crate::lease_manager::LeaseMessage;
-use crate::mvcc::MvccMessage;
-use crate::peer_transport::PeerMessage;
-use crate::raft_node::{APPEND_WINDOW, COMMIT_WINDOW, RaftCompletion, RaftInbound, RaftMessage};
-use crate::watch_hub::HubMessage;
+use crate::messages::apply_loop::{ApplyMessage, TokenUse};
+use crate::messages::budgets::Budgets;
+use crate::messages::checkpointer::CheckpointMessage;
+use crate::messages::cluster_monitor::MonitorMessage;
+use crate::messages::compactor::CompactorMessage;
+use crate::messages::lease_manager::LeaseMessage;
+use crate::messages::mvcc::MvccMessage;
+use crate::messages::peer_transport::PeerMessage;
+use crate::messages::raft_node::{
+    APPEND_WINDOW, COMMIT_WINDOW, RaftCompletion, RaftInbound, RaftMessage,
+};
+use crate::messages::wal_writer::WalMessage;
+use crate::messages::watch_hub::HubMessage;
 
 /// Maximum number of queries that wait for Mvcc. A semaphore with this many permits enforces the
 /// limit.
@@ -40,6 +45,10 @@ const _: () = {
         "RaftNode's mailbox must hold the completions of both windows"
     );
 };
+
+/// Capacity of WalWriter's mailbox. Each append may come with a release. A snapshot's marker,
+/// `Settle` and `Stop` take one place each.
+const WAL_MESSAGES: usize = 2 * APPEND_WINDOW + 3;
 
 /// Capacity of ApplyLoop's mailbox.
 const APPLY_MESSAGES: usize = 2 * COMMIT_WINDOW;
@@ -98,6 +107,8 @@ pub(super) struct Mailboxes {
     pub(super) raft_requests: Mailbox<RaftMessage>,
     pub(super) raft_inbound: Mailbox<RaftInbound>,
     pub(super) raft_completions: Mailbox<RaftCompletion>,
+    pub(super) wal_writer: ThreadMailbox<WalMessage>,
+    pub(super) checkpointer: ThreadMailbox<CheckpointMessage>,
     pub(super) apply_loop: Mailbox<ApplyMessage>,
     pub(super) token_uses: Mailbox<TokenUse>,
     pub(super) mvcc: ThreadMailbox<MvccMessage>,
@@ -116,6 +127,8 @@ pub(super) struct Inboxes {
     pub(super) raft_requests: Inbox<RaftMessage>,
     pub(super) raft_inbound: Inbox<RaftInbound>,
     pub(super) raft_completions: Inbox<RaftCompletion>,
+    pub(super) wal_writer: ThreadInbox<WalMessage>,
+    pub(super) checkpointer: ThreadInbox<CheckpointMessage>,
     pub(super) apply_loop: Inbox<ApplyMessage>,
     pub(super) token_uses: Inbox<TokenUse>,
     pub(super) mvcc: ThreadInbox<MvccMessage>,
@@ -140,6 +153,9 @@ pub(super) fn mailboxes(
         registry.mailbox("raft_inbound", limited(RAFT_INBOUND));
     let (raft_completions, raft_completions_inbox) =
         registry.mailbox("raft_completions", RAFT_COMPLETIONS);
+    let (wal_writer, wal_writer_inbox) = registry.thread_mailbox("wal_writer", WAL_MESSAGES);
+    let (checkpointer, checkpointer_inbox) =
+        registry.thread_mailbox("checkpointer", CHECKPOINTS_MAX);
     let (apply_loop, apply_loop_inbox) = registry.mailbox("apply_loop", APPLY_MESSAGES);
     let (token_uses, token_uses_inbox) = registry.mailbox("token_uses", limited(TOKEN_USES));
     let (mvcc, mvcc_inbox) = registry.thread_mailbox("mvcc", MVCC_MESSAGES);
@@ -161,6 +177,8 @@ pub(super) fn mailboxes(
         raft_requests,
         raft_inbound,
         raft_completions,
+        wal_writer,
+        checkpointer,
         apply_loop,
         token_uses,
         mvcc,
@@ -175,6 +193,8 @@ pub(super) fn mailboxes(
         raft_requests: raft_requests_inbox,
         raft_inbound: raft_inbound_inbox,
         raft_completions: raft_completions_inbox,
+        wal_writer: wal_writer_inbox,
+        checkpointer: checkpointer_inbox,
         apply_loop: apply_loop_inbox,
         token_uses: token_uses_inbox,
         mvcc: mvcc_inbox,

@@ -20,21 +20,27 @@ mod assemble;
 mod config;
 pub mod data_dir;
 mod defragment;
+#[cfg(test)]
+mod forwarded_tests;
 mod handle;
 mod key_room;
+mod leases;
 mod mailboxes;
 #[cfg(test)]
 mod members_tests;
+mod membership;
 mod monitor;
 mod peer_requests;
+mod promotion_metrics;
+mod proposal_check;
 mod request_batcher;
 mod start;
 
-pub use crate::lease_manager::LeaseInfo;
-pub use crate::raft_node::MembershipRules;
-pub use assemble::{Assembled, HubParts, Incarnation, PeerParts, StartError, WalToRaft, assemble};
-pub use config::{ActorSystemConfig, Budgets, PeerConfig, WatchThreads};
+pub use assemble::{Assembled, HubParts, Incarnation, StartError, assemble};
+pub use config::{ActorSystemConfig, PeerConfig, WatchThreads};
 pub use handle::ActorSystem;
 pub use key_room::KeyRoom;
+pub use leases::{LeaseHandle, LeaseInfo};
+pub use membership::{MembershipRules, RaftHandle};
 pub use request_batcher::RequestBatcher;
-pub use start::{LastCheckpoint, Running, start};
+pub use start::{CheckpointerThread, LastCheckpoint, Running, start};

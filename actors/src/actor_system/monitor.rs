@@ -5,7 +5,7 @@ use castd_storage::mvcc::HashKv;
 use castd_storage::{Error, EtcdVersion, MemberId};
 
 use crate::actor_system::ActorSystem;
-use crate::cluster_monitor::{
+use crate::messages::cluster_monitor::{
     Admission, InitialCheckError, MonitorMessage, MonitorStatus, Quarantine,
 };
 

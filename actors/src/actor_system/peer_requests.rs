@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use crate::actor_system::ActorSystem;
-use crate::cluster_monitor::Quarantine;
+use crate::messages::cluster_monitor::Quarantine;
 use crate::peer_transport::QuestionHandler;
 
 impl QuestionHandler for ActorSystem {

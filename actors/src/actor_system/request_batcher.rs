@@ -15,9 +15,9 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, sleep_until};
 
 use crate::framework::{Inbox, Mailbox, MailboxRegistry};
-use crate::mvcc::{Delivery, ReplySender};
-use crate::raft_node::proposer::ReadWaiter;
-use crate::raft_node::{RaftMessage, ReadReply, read_spacing};
+use crate::messages::proposer::ReadWaiter;
+use crate::messages::raft_node::{RaftMessage, ReadReply, read_spacing};
+use crate::messages::reply::{Delivery, ReplySender};
 
 /// Capacity of the batcher's mailbox for replies. Each message in it is one batch of replies.
 const REPLY_BATCHES_MAX: usize = 256;

@@ -1,6 +1,7 @@
 //! Starts and stops the actors.
 
 use std::mem::ManuallyDrop;
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use actix::ArbiterHandle;
@@ -10,12 +11,13 @@ use super::assemble::{HubParts, Incarnation, StartError, assemble};
 use super::config::ActorSystemConfig;
 use crate::actor_system::ActorSystem;
 use crate::actor_system::data_dir::Opened;
-use crate::checkpointer::Checkpointer;
-use crate::framework::{Arbiters, FatalReport, Runtime};
-use crate::mvcc::{MvccHandle, MvccMessage, QueryReply};
+use crate::framework::{Arbiters, FatalReport, Runtime, ThreadMailbox};
+use crate::messages::checkpointer::CheckpointMessage;
+use crate::messages::mvcc::{MvccHandle, MvccMessage};
+use crate::messages::reply::QueryReply;
+use crate::messages::storage_monitor::StorageExit;
+use crate::messages::wal_writer::WalMessage;
 use crate::peer_transport::PeerTransport;
-use crate::storage_monitor::StorageExit;
-use crate::wal_writer::{WalHandle, WalMessage};
 use crate::watch_hub::WatchHub;
 
 /// The threads of the running actors. Call [`Running::stop`] to stop them; dropping this value
@@ -24,19 +26,36 @@ use crate::watch_hub::WatchHub;
 pub struct Running {
     consensus: ArbiterHandle,
     arbiters: ManuallyDrop<Arbiters>,
-    wal: WalHandle,
+    wal: ThreadMailbox<WalMessage>,
     wal_thread: JoinHandle<()>,
     mvcc: MvccHandle,
     mvcc_thread: JoinHandle<()>,
-    checkpointer: Checkpointer,
+    checkpointer: CheckpointerThread,
     storage_exit: oneshot::Receiver<StorageExit>,
+}
+
+/// Checkpointer's thread. The process may end without waiting for it, because an unfinished
+/// checkpoint only leaves files behind, which a restart removes.
+#[derive(Debug)]
+pub struct CheckpointerThread {
+    mailbox: ThreadMailbox<CheckpointMessage>,
+    thread: JoinHandle<()>,
+}
+
+impl CheckpointerThread {
+    /// Stops the thread, and waits until it has written the checkpoints that were requested.
+    pub fn stop(self) {
+        self.mailbox.send_blocking(CheckpointMessage::Stop);
+        // A panic of the actor has ended the process.
+        let _ = self.thread.join();
+    }
 }
 
 /// What still runs after [`Running::stop_cleanly`].
 #[derive(Debug)]
 pub struct LastCheckpoint {
     /// May still be writing; see [`Running::stop`].
-    pub checkpointer: Checkpointer,
+    pub checkpointer: CheckpointerThread,
     /// Whether the checkpoint was due. If not, it only saves the last writes.
     pub is_due: bool,
 }
@@ -59,9 +78,9 @@ impl Running {
     /// Stops the actors after writing everything in the WAL's mailbox to disk.
     ///
     /// The returned checkpointer may still be writing a checkpoint. The process may end without
-    /// waiting for it, but must call [`Checkpointer::stop`] before opening the same data directory
+    /// waiting for it, but must call [`CheckpointerThread::stop`] before opening the same data directory
     /// again.
-    pub fn stop(self) -> Checkpointer {
+    pub fn stop(self) -> CheckpointerThread {
         self.stop_with(MvccMessage::Stop)
     }
 
@@ -72,7 +91,7 @@ impl Running {
         LastCheckpoint { checkpointer, is_due: answer.try_recv() == Ok(true) }
     }
 
-    fn stop_with(self, stop: MvccMessage) -> Checkpointer {
+    fn stop_with(self, stop: MvccMessage) -> CheckpointerThread {
         // Stop the arbiters first, because their actors send messages to the threads of Mvcc and
         // WalWriter.
         drop(ManuallyDrop::into_inner(self.arbiters));
@@ -104,27 +123,29 @@ pub fn start(
     let runtime = Runtime { clock: incarnation.clock, fatal: FatalReport::clone(&config.fatal) };
     // These three actors each get an OS thread.
     let wal_thread = runtime.spawn_on_thread("wal-writer", parts.wal)?;
-    let started = Checkpointer::run(parts.checkpointer, parts.checkpoint_writer, &runtime)
+    let started = runtime
+        .spawn_on_thread("checkpointer", parts.checkpointer)
+        .map(|thread| CheckpointerThread { mailbox: parts.checkpointer_mailbox, thread })
         .and_then(|checkpointer| match runtime.spawn_on_thread("mvcc", parts.mvcc) {
             Ok(mvcc_thread) => Ok((checkpointer, mvcc_thread)),
             Err(error) => {
-                let _ = checkpointer.stop();
+                checkpointer.stop();
                 Err(error)
             }
         });
     let (checkpointer, mvcc_thread) = match started {
         Ok(threads) => threads,
         Err(error) => {
-            parts.wal_handle.send_blocking(WalMessage::Stop);
+            parts.actors.shared.wal.send_blocking(WalMessage::Stop);
             let _ = wal_thread.join();
             return Err(error.into());
         }
     };
 
     // The other actors run on actix arbiters, most of them on the consensus arbiter.
-    let peers = parts.peers;
-    let transport = PeerTransport::new(peers.settings, peers.edges, peers.messages, peers.metrics)
-        .with_service(parts.actors.peer_service.clone());
+    let mut transport = PeerTransport::new(parts.peers, &parts.actors.shared.mailbox_registry);
+    let peer_service = Some(transport.serve(Arc::new(parts.actors.clone())));
+    let actors = ActorSystem { peer_service, ..parts.actors };
     runtime.spawn_on_arbiter(peer_arbiter.as_ref().unwrap_or(&consensus), move || transport);
     let HubParts { settings, edges, metrics, shards } = parts.hub;
     let progress = config.watch_progress;
@@ -143,16 +164,16 @@ pub fn start(
     // The caller's thread outlives the arbiters, so failures during the stop have an owner too.
     runtime.spawn_on_arbiter(actix::System::current().arbiter(), move || parts.storage_monitor);
 
-    let mvcc = parts.actors.shared.mvcc.clone();
+    let mvcc = actors.shared.mvcc.clone();
     let running = Running {
         consensus,
         arbiters: ManuallyDrop::new(arbiters),
-        wal: parts.wal_handle,
+        wal: actors.shared.wal.clone(),
         wal_thread,
         mvcc,
         mvcc_thread,
         checkpointer,
         storage_exit: parts.storage_exit,
     };
-    Ok((parts.actors, running))
+    Ok((actors, running))
 }

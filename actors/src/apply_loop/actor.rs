@@ -8,15 +8,16 @@ use castd_storage::mvcc::OperationKind;
 use castd_storage::v2::V2Store;
 
 use super::auth::skipped_revocations;
-use super::{ApplyCore, ApplyMessage, Committed, Install, Plan, TokenUse};
-use super::{SimpleTokens, TokenChange};
-use crate::compactor::CompactorMessage;
+use super::tokens::TokenChange;
+use super::{ApplyCore, Plan};
 use crate::framework::{
     Actor, Context, FatalReport, Inbox, Mailbox, Publisher, SendError, ThreadMailbox,
 };
-use crate::mvcc::{ApplyBatch, MvccMessage};
-use crate::peer_transport::PeerMessage;
-use crate::raft_node::RaftCompletion;
+use crate::messages::apply_loop::{ApplyMessage, Committed, Install, SimpleTokens, TokenUse};
+use crate::messages::compactor::CompactorMessage;
+use crate::messages::mvcc::{ApplyBatch, MvccMessage};
+use crate::messages::peer_transport::PeerMessage;
+use crate::messages::raft_node::RaftCompletion;
 
 /// The mailboxes to which ApplyLoop sends, and the state that it publishes.
 #[derive(Debug)]

@@ -14,7 +14,7 @@ use castd_storage::mvcc::Outcome;
 use castd_storage::{Error, LogIndex};
 use tracing::info;
 
-use super::TokenChange;
+use super::tokens::TokenChange;
 
 /// Whether the operation is a login or changes the auth state. [`apply`] handles these operations.
 pub(super) fn is_auth_operation(op: &Op) -> bool {

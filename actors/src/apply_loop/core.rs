@@ -13,9 +13,10 @@ use castd_storage::mvcc::{OperationKind, OperationName, Outcome};
 use castd_storage::{Error, InjectedFault, LogIndex, MemberId, Term, is_injected};
 use raft::eraftpb::{ConfChange, Entry, EntryType};
 
-use super::TokenChange;
-use super::{Committed, CommittedEntry, auth, membership};
-use crate::mvcc::{ApplyBatch, Operation};
+use super::tokens::TokenChange;
+use super::{auth, membership};
+use crate::messages::apply_loop::{Committed, CommittedEntry};
+use crate::messages::mvcc::{ApplyBatch, Operation};
 
 /// Everything that ApplyLoop must send or publish as the result of a batch of committed entries.
 #[derive(Debug)]

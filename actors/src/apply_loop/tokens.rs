@@ -11,9 +11,6 @@
 //! After a restart, replaying the log assigns old tokens again. The member then revokes the tokens
 //! that may have expired in the meantime, and their clients log in again.
 
-use std::collections::HashMap;
-use std::fmt;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,10 +18,9 @@ use castd_storage::LogIndex;
 use castd_storage::auth::Secret;
 
 use crate::framework::Clock;
-
-/// Number of shards in the table of tokens. The table is copied on write. Sharding keeps a login
-/// cheap: it copies one shard and the list of shards, instead of all tokens.
-const SHARDS: usize = 512;
+use crate::messages::apply_loop::{
+    SHARDS, Shard, SimpleTokens, Token, TokenUse, shard_of, split_token,
+};
 
 /// How far a token's recorded time of last use may lag behind its real last use. A request updates
 /// the recorded time only if that time is at least this old. If a tenth of the TTL is shorter, it
@@ -33,19 +29,6 @@ const SHARDS: usize = 512;
 /// A token stays valid for its TTL plus this lag, so that it never expires early. etcd has the same
 /// precision.
 const USE_PRECISION_MS: u64 = 1000;
-
-/// Reports that a request has used a token.
-pub struct TokenUse {
-    /// The token's random part. A token has the form `<random part>.<log index>`.
-    random: Arc<str>,
-    used_ms: u64,
-}
-
-impl fmt::Debug for TokenUse {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TokenUse").field("used_ms", &self.used_ms).finish_non_exhaustive()
-    }
-}
 
 /// A change to the table of tokens. `Use` and `RevokeUpTo` are local to this member. The other
 /// changes result from log entries, and are applied in log order.
@@ -71,52 +54,6 @@ pub enum TokenChange {
     Clear,
 }
 
-/// Splits a token into its random part and the log index at its end.
-pub fn split_token(token: &str) -> Option<(&str, LogIndex)> {
-    let (random, index) = token.rsplit_once('.')?;
-    // If etcd is set to issue JWTs, the log entries of its logins have an empty random part. Such a
-    // login creates no simple token.
-    if random.is_empty() {
-        return None;
-    }
-    let index = index.parse().ok()?;
-    Some((random, LogIndex::new(index)))
-}
-
-/// The valid simple tokens. ApplyLoop owns them, and publishes a copy after each change. Copies
-/// share the shards that have not changed.
-#[derive(Clone)]
-pub struct SimpleTokens {
-    shards: Vec<Arc<Shard>>,
-    /// How long a token stays valid after its last recorded use: the TTL plus `precision_ms`.
-    lifetime_ms: u64,
-    /// A request updates a token's recorded time of last use only if that time is at least this
-    /// old; see [`USE_PRECISION_MS`].
-    precision_ms: u64,
-    clock: Clock,
-}
-
-/// One shard of the table of tokens. The key is the random part of a token, without the log index
-/// at its end.
-type Shard = HashMap<Arc<str>, Token>;
-
-#[derive(Clone)]
-struct Token {
-    username: Arc<str>,
-    /// The log index of the login that created the token.
-    index: LogIndex,
-    /// The time of the login or of the last reported use.
-    used_ms: u64,
-}
-
-impl fmt::Debug for SimpleTokens {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SimpleTokens")
-            .field("lifetime_ms", &self.lifetime_ms)
-            .finish_non_exhaustive()
-    }
-}
-
 impl SimpleTokens {
     /// Creates an empty table. A token expires when it has not been used for `ttl`.
     pub fn new(ttl: Duration, clock: Clock) -> Self {
@@ -126,35 +63,6 @@ impl SimpleTokens {
         let lifetime_ms = ttl_ms.saturating_add(precision_ms);
         let shards = std::iter::repeat_n(Arc::default(), SHARDS).collect();
         Self { shards, lifetime_ms, precision_ms, clock }
-    }
-
-    /// The user to whom the token belongs, if it is valid. Does not count as a use of the token.
-    pub fn username(&self, token: &str) -> Option<Arc<str>> {
-        self.check(token).map(|(username, _)| username)
-    }
-
-    /// The user to whom the token belongs, if the token is valid. If the token's recorded last use
-    /// is too old, also returns a [`TokenUse`], which the caller sends to ApplyLoop to renew the
-    /// token.
-    pub(crate) fn check(&self, token: &str) -> Option<(Arc<str>, Option<TokenUse>)> {
-        let now_ms = self.clock.now_ms();
-        let (random, index) = split_token(token)?;
-        let shard = &self.shards[shard_of(random)];
-        let (stored_random, stored) = shard.get_key_value(random)?;
-        let unused_ms = now_ms.saturating_sub(stored.used_ms);
-        // A token that castd has issued ends with the index of the login's entry. A token that etcd
-        // has issued ends with that index minus one. Both are accepted.
-        let has_login_index = index <= stored.index && stored.index.entries_since(index) <= 1;
-        let is_expired = unused_ms >= self.lifetime_ms;
-        if !has_login_index || is_expired {
-            return None;
-        }
-        let report = if unused_ms >= self.precision_ms {
-            Some(TokenUse { random: Arc::clone(stored_random), used_ms: now_ms })
-        } else {
-            None
-        };
-        Some((Arc::clone(&stored.username), report))
     }
 
     /// Applies a change to the table.
@@ -195,13 +103,10 @@ impl SimpleTokens {
     }
 }
 
-fn shard_of(random: &str) -> usize {
-    BuildHasherDefault::<DefaultHasher>::default().hash_one(random) as usize % SHARDS
-}
-
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+    use std::sync::atomic::AtomicU64;
+    use std::sync::atomic::Ordering::Relaxed;
 
     use super::*;
 

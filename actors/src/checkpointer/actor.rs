@@ -1,17 +1,15 @@
 //! The checkpointer actor. It runs on its own OS thread, and writes one checkpoint at a time.
 
-use std::io;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use castd_storage::checkpoint::{CheckpointJob, CheckpointStore};
 use castd_storage::pinned::DirFault;
 
 use super::metrics::CheckpointMetrics;
-use super::{CheckpointEvents, CheckpointMessage};
-use crate::framework::{
-    Actor, Context, MailboxRegistry, Runtime, SendError, ThreadInbox, ThreadMailbox,
-};
+use crate::framework::{Actor, Context, ThreadInbox, ThreadMailbox};
+use crate::messages::checkpointer::CheckpointMessage;
+use crate::messages::mvcc::MvccMessage;
+use crate::messages::storage_monitor::FailureReporter;
 
 /// How often an idle checkpointer closes the deleted files that have no readers left. The disk
 /// space of a deleted file is freed only when the file is closed.
@@ -22,83 +20,20 @@ const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRIES_MAX: u32 = 8;
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The checkpointer's running thread. The process may end without waiting for the thread, because
-/// an unfinished checkpoint only leaves files behind, which a restart removes.
+/// The mailboxes that Checkpointer sends to.
 #[derive(Debug)]
-pub struct Checkpointer {
-    handle: CheckpointerHandle,
-    thread: JoinHandle<()>,
-}
-
-/// The sending end of the checkpointer's mailbox.
-#[derive(Clone, Debug)]
-pub struct CheckpointerHandle {
-    messages: ThreadMailbox<CheckpointMessage>,
-}
-
-impl Checkpointer {
-    /// Runs `writer` on a thread.
-    ///
-    /// # Errors
-    /// When the thread cannot be started.
-    pub fn run(
-        handle: CheckpointerHandle,
-        writer: CheckpointWriter,
-        runtime: &Runtime,
-    ) -> io::Result<Self> {
-        Ok(Self { handle, thread: runtime.spawn_on_thread("checkpointer", writer)? })
-    }
-
-    /// Stops the thread, and waits until it has written all checkpoints that were already
-    /// requested.
-    ///
-    /// # Errors
-    /// When the thread panicked.
-    pub fn stop(self) -> std::thread::Result<()> {
-        self.handle.messages.send_blocking(CheckpointMessage::Stop);
-        self.thread.join()
-    }
-}
-
-impl CheckpointerHandle {
-    /// Requests a checkpoint without blocking.
-    ///
-    /// # Errors
-    /// When the mailbox is full or the checkpointer has stopped. The [`SendError`] returns the job
-    /// to the caller.
-    pub fn try_write(&self, job: CheckpointJob) -> Result<(), SendError<CheckpointJob>> {
-        // A failed send returns the message. Unwrap it, so that the error carries the job.
-        let into_job = |message| match message {
-            CheckpointMessage::Write(job) => job,
-            CheckpointMessage::Stop => unreachable!("the message sent was not Stop"),
-        };
-        let sent = self.messages.try_send(CheckpointMessage::Write(job));
-        sent.map_err(|error| match error {
-            SendError::Full(message) => SendError::Full(into_job(message)),
-            SendError::Closed(message) => SendError::Closed(into_job(message)),
-        })
-    }
-}
-
-/// Creates the actor, and registers its mailbox in `mailboxes`. The mailbox has room for one
-/// request, which waits while the previous checkpoint is being written.
-#[must_use]
-pub fn checkpoint_writer(
-    store: Box<dyn CheckpointStore>,
-    events: Box<dyn CheckpointEvents>,
-    metrics: CheckpointMetrics,
-    mailboxes: &MailboxRegistry,
-) -> (CheckpointerHandle, CheckpointWriter) {
-    let (messages, inbox) = mailboxes.thread_mailbox("checkpointer", 1);
-    let checkpoint_writer = CheckpointWriter { store, events, metrics, inbox, waiting: None };
-    (CheckpointerHandle { messages }, checkpoint_writer)
+pub struct CheckpointEdges {
+    /// Is told of each checkpoint that is durable, or was abandoned.
+    pub mvcc: ThreadMailbox<MvccMessage>,
+    /// Receives the error that has stopped Checkpointer.
+    pub failures: FailureReporter,
 }
 
 /// The actor that writes checkpoints. It stops after the message `Stop`, or after the first
 /// checkpoint that fails.
-pub struct CheckpointWriter {
+pub struct Checkpointer {
     store: Box<dyn CheckpointStore>,
-    events: Box<dyn CheckpointEvents>,
+    edges: CheckpointEdges,
     metrics: CheckpointMetrics,
     inbox: ThreadInbox<CheckpointMessage>,
     /// The job that is tried again shortly. A newer job replaces it, and a stop drops it.
@@ -111,7 +46,17 @@ struct Attempt {
     failures: u32,
 }
 
-impl CheckpointWriter {
+impl Checkpointer {
+    /// Creates the actor with its inbox.
+    pub fn new(
+        store: Box<dyn CheckpointStore>,
+        edges: CheckpointEdges,
+        inbox: ThreadInbox<CheckpointMessage>,
+        metrics: CheckpointMetrics,
+    ) -> Self {
+        Self { store, edges, metrics, inbox, waiting: None }
+    }
+
     fn write(&mut self, attempt: Attempt, context: &mut Context<Self>) {
         let Attempt { job, failures } = attempt;
         let started = Instant::now();
@@ -121,7 +66,14 @@ impl CheckpointWriter {
         match result {
             Ok(checkpoint) if !checkpoint.is_abandoned => {
                 self.metrics.observe(&checkpoint);
-                self.events.written(checkpoint);
+                tracing::info!(
+                    applied_index,
+                    took = ?checkpoint.took,
+                    bytes_written = checkpoint.bytes_written,
+                    files = checkpoint.files,
+                    "wrote a checkpoint"
+                );
+                self.edges.mvcc.send_blocking(MvccMessage::CheckpointWritten(checkpoint));
             }
             Ok(_) if self.must_wait_for_directory(&job) => {
                 self.repeat(Attempt { job, failures }, context);
@@ -129,7 +81,7 @@ impl CheckpointWriter {
             Ok(previous) => {
                 self.metrics.add_failure();
                 tracing::warn!(applied_index, "abandoned a checkpoint; its writes stay in the log");
-                self.events.written(previous);
+                self.edges.mvcc.send_blocking(MvccMessage::CheckpointWritten(previous));
             }
             Err(error) if error.may_be_loss() && failures < RETRIES_MAX => {
                 tracing::warn!(%error, applied_index, "failed to write checkpoint; trying again");
@@ -141,7 +93,7 @@ impl CheckpointWriter {
                 // Stop instead of retrying. After a failed fsync the kernel may have dropped the
                 // data, and a second fsync could still report success.
                 context.stop();
-                self.events.failed(error);
+                self.edges.failures.report_stop(Self::NAME, error.into());
             }
         }
     }
@@ -164,7 +116,7 @@ impl CheckpointWriter {
     }
 }
 
-impl Actor for CheckpointWriter {
+impl Actor for Checkpointer {
     const NAME: &'static str = "checkpointer";
 
     fn start(&mut self, context: &mut Context<Self>) {
@@ -184,18 +136,21 @@ impl Actor for CheckpointWriter {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+    use std::thread::JoinHandle;
     use std::time::Duration;
 
     use bytes::Bytes;
-    use crossbeam_channel::{Receiver, Sender, bounded};
-    use prometheus::Registry;
-
-    use super::*;
     use castd_storage::checkpoint::{
         CheckpointInfo, CheckpointWritten, LoadVisitor, Reclaim, StoreError,
     };
     use castd_storage::mvcc::Store;
     use castd_storage::{LogIndex, Term};
+    use crossbeam_channel::{Receiver, Sender, bounded};
+    use prometheus::Registry;
+
+    use super::*;
+    use crate::framework::{MailboxRegistry, Runtime, SendError};
+    use crate::messages::storage_monitor::FailureInboxes;
 
     fn job(applied_index: u64) -> CheckpointJob {
         let applied_index = LogIndex::new(applied_index);
@@ -248,42 +203,40 @@ mod tests {
         }
     }
 
-    /// Forwards the result of each checkpoint to the test: the applied index, or the error text.
-    struct Events(Sender<Result<u64, String>>);
-
-    impl CheckpointEvents for Events {
-        fn written(&mut self, checkpoint: CheckpointWritten) {
-            self.0.send(Ok(checkpoint.applied_index.get())).unwrap();
-        }
-        fn failed(&mut self, error: StoreError) {
-            self.0.send(Err(error.to_string())).unwrap();
-        }
-    }
-
     struct World {
-        checkpointer: Checkpointer,
+        mailbox: ThreadMailbox<CheckpointMessage>,
+        thread: JoinHandle<()>,
         started: Receiver<u64>,
         finish: Sender<()>,
-        events: Receiver<Result<u64, String>>,
+        mvcc: ThreadInbox<MvccMessage>,
+        failures: FailureInboxes,
         registry: Registry,
-        mailboxes: MailboxRegistry,
     }
 
     fn world() -> World {
         let (start, started) = bounded(8);
         let (finish, finished) = bounded(8);
-        let (report, events) = bounded(8);
         let registry = Registry::new();
         let mailboxes = MailboxRegistry::default();
-        let (handle, checkpoint_writer) = checkpoint_writer(
+        let (mailbox, inbox) = mailboxes.thread_mailbox("checkpointer", 1);
+        let (mvcc, mvcc_inbox) = mailboxes.thread_mailbox("mvcc", 8);
+        let (failures, failure_inboxes) = FailureReporter::new(&mailboxes);
+        let actor = Checkpointer::new(
             Box::new(GatedStore { started: start, finish: finished }),
-            Box::new(Events(report)),
+            CheckpointEdges { mvcc, failures },
+            inbox,
             CheckpointMetrics::register(&registry).unwrap(),
-            &mailboxes,
         );
-        let checkpointer =
-            Checkpointer::run(handle, checkpoint_writer, &Runtime::default()).unwrap();
-        World { checkpointer, started, finish, events, registry, mailboxes }
+        let thread = Runtime::default().spawn_on_thread("checkpointer", actor).unwrap();
+        World {
+            mailbox,
+            thread,
+            started,
+            finish,
+            mvcc: mvcc_inbox,
+            failures: failure_inboxes,
+            registry,
+        }
     }
 
     fn counter(registry: &Registry, name: &str) -> f64 {
@@ -293,22 +246,24 @@ mod tests {
     }
 
     #[test]
-    fn checkpointer_queues_one_request_and_rejects_the_next() {
+    fn stop_waits_for_the_requested_checkpoints() {
         let world = world();
-        let handle = world.checkpointer.handle.clone();
-        handle.try_write(job(1)).unwrap();
+        world.mailbox.try_send(CheckpointMessage::Write(job(1))).unwrap();
         assert_eq!(world.started.recv(), Ok(1));
-        handle.try_write(job(2)).unwrap();
-        let rejected = handle.try_write(job(3)).unwrap_err();
-        assert!(matches!(rejected, SendError::Full(job) if job.applied_index.get() == 3));
-        let mailbox = &world.mailboxes.all()[0];
-        assert_eq!((mailbox.name.as_str(), mailbox.capacity), ("checkpointer", 1));
-        assert_eq!((mailbox.depth(), mailbox.refused()), (1, 1));
+        world.mailbox.try_send(CheckpointMessage::Write(job(2))).unwrap();
+        let third = world.mailbox.try_send(CheckpointMessage::Write(job(3)));
+        assert!(matches!(third, Err(SendError::Full(_))));
         world.finish.send(()).unwrap();
         world.finish.send(()).unwrap();
-        assert_eq!((world.events.recv().unwrap(), world.events.recv().unwrap()), (Ok(1), Ok(2)));
-        world.checkpointer.stop().unwrap();
-        assert!(matches!(handle.try_write(job(4)), Err(SendError::Closed(_))));
+        world.mailbox.send_blocking(CheckpointMessage::Stop);
+        world.thread.join().unwrap();
+        for index in [1, 2] {
+            let Some(MvccMessage::CheckpointWritten(written)) = world.mvcc.try_take_into_batch()
+            else {
+                panic!("checkpoint {index} is not reported");
+            };
+            assert_eq!(written.applied_index.get(), index);
+        }
         assert!((counter(&world.registry, "castd_checkpoints_written_total") - 2.0).abs() < 0.1);
         let written = counter(&world.registry, "castd_checkpoint_bytes_written_total");
         assert!((written - 200.0).abs() < 0.1);
@@ -316,13 +271,12 @@ mod tests {
 
     #[test]
     fn checkpointer_reports_failure_and_stops() {
-        let world = world();
-        let handle = world.checkpointer.handle.clone();
-        handle.try_write(job(13)).unwrap();
+        let mut world = world();
+        world.mailbox.try_send(CheckpointMessage::Write(job(13))).unwrap();
         world.finish.send(()).unwrap();
-        assert_eq!(world.events.recv().unwrap(), Err("checkpoint: test".to_owned()));
-        world.checkpointer.stop().unwrap();
-        assert!(matches!(handle.try_write(job(14)), Err(SendError::Closed(_))));
+        world.thread.join().unwrap();
+        let stops = world.failures.stops.try_take().unwrap();
+        assert_eq!(stops[0].failure.reason, "checkpoint: test");
         assert!((counter(&world.registry, "castd_checkpoint_failures_total") - 1.0).abs() < 0.1);
     }
 }

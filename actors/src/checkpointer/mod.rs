@@ -13,9 +13,7 @@
 //! [`StoreError`]: castd_storage::checkpoint::StoreError
 
 mod actor;
-mod messages;
 mod metrics;
 
-pub use actor::{CheckpointWriter, Checkpointer, CheckpointerHandle, checkpoint_writer};
-pub use messages::{CheckpointEvents, CheckpointMessage};
+pub use actor::{CheckpointEdges, Checkpointer};
 pub use metrics::CheckpointMetrics;

@@ -18,14 +18,13 @@ use super::divergence::{Divergence, Outcome};
 use super::peer_rules::{Warnings, new_peer_rules};
 use super::peers::{Peers, Timer, is_final_answer};
 use super::schedule::{Check, Schedule};
-use super::{
-    Admission, MonitorMessage, MonitorMetrics, MonitorSettings, MonitorStatus, Quarantine,
-    StoreHashes,
-};
+use super::{MonitorMetrics, MonitorSettings};
 use crate::framework::{Actor, Clock, Context, Inbox, Mailbox, Published, Publisher, run_blocking};
-use crate::peer_transport::{PeerMessage, PeerStatus};
-use crate::raft_node::proposer::Proposer;
-use crate::raft_node::{RaftMessage, RaftStatus};
+use crate::messages::cluster_monitor::{Admission, MonitorMessage, MonitorStatus, Quarantine};
+use crate::messages::compactor::StoreHashes;
+use crate::messages::peer_transport::{PeerMessage, PeerStatus};
+use crate::messages::proposer::Proposer;
+use crate::messages::raft_node::{RaftMessage, RaftStatus};
 
 /// The time between two ticks of ClusterMonitor. Its pauses and timeouts end only at a tick.
 pub const TICK: Duration = Duration::from_millis(100);

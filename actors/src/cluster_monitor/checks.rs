@@ -10,17 +10,19 @@ use castd_proto::etcdserverpb::{
 };
 use castd_storage::auth::Caller;
 use castd_storage::cluster_version::Version;
+use castd_storage::mixed::check_members_can_apply;
 use castd_storage::{Error, MemberId};
 
 use super::corruption::{Comparison, compare_compaction, difference};
-use super::hashes::{NEWEST_REVISION, Revisions};
-use super::peer_rules::{check_members_can_apply, new_peer_rules};
+use super::peer_rules::new_peer_rules;
 use super::peers::Peers;
+use super::revisions::Revisions;
 use super::versions::{is_downgraded, next_version};
-use super::{MonitorStatus, StoreHashes};
 use crate::framework::Published;
-use crate::peer_transport::PeerStatus;
-use crate::raft_node::proposer::Proposer;
+use crate::messages::cluster_monitor::MonitorStatus;
+use crate::messages::compactor::{NEWEST_REVISION, StoreHashes};
+use crate::messages::peer_transport::PeerStatus;
+use crate::messages::proposer::Proposer;
 
 /// The handles that a check needs. This struct has no state of its own, so each check can run in
 /// the background on a clone, while the actor keeps handling messages.
@@ -179,7 +181,13 @@ impl Checks {
         let caller = Caller::internal();
         let peers = self.peer_status.get();
         let own_id = self.peers.own_id;
-        check_members_can_apply(own_id, self.peers.view.get().cluster(), &peers, &caller, &op)?;
+        check_members_can_apply(
+            own_id,
+            self.peers.view.get().cluster(),
+            &peers.programs,
+            &caller,
+            &op,
+        )?;
         self.proposer.propose(&caller, op).await.map(drop)
     }
 }

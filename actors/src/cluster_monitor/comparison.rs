@@ -13,10 +13,11 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
-use super::Quarantine;
 use super::checks::Checks;
-use super::hashes::{NEWEST_REVISION, Revisions};
 use super::peers::Answers;
+use super::revisions::Revisions;
+use crate::messages::cluster_monitor::Quarantine;
+use crate::messages::compactor::NEWEST_REVISION;
 
 /// The minimum time to wait for a peer to answer a hash request, as in etcd.
 const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(7);

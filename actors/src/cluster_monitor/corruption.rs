@@ -3,27 +3,12 @@
 use std::collections::BTreeMap;
 
 use castd_proto::castdpb::answer;
+use castd_storage::MemberId;
 use castd_storage::cluster::quorum;
 use castd_storage::mvcc::HashKv;
-use castd_storage::{Error, MemberId};
 
-use super::hashes::Revisions;
 use super::peers::Answers;
-
-/// Why a member must not begin to serve clients.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum InitialCheckError {
-    /// A majority of the voters agree on data that differs from this member's data. The error text
-    /// is the same as in etcd.
-    #[error("{member_id} found data inconsistency with peers")]
-    Inconsistent {
-        /// This member's id.
-        member_id: MemberId,
-    },
-    /// The check could not run.
-    #[error(transparent)]
-    Failed(#[from] Error),
-}
+use super::revisions::Revisions;
 
 /// Returns a log message if a peer's `answer` to the leader's hash request proves that the peer is
 /// corrupt.
@@ -86,6 +71,8 @@ pub(super) fn compare_compaction(own_id: MemberId, own: &HashKv, answers: &Answe
 
 #[cfg(test)]
 mod tests {
+    use castd_storage::Error;
+
     use super::*;
 
     const OWN: HashKv =

@@ -19,8 +19,8 @@ use std::collections::BTreeSet;
 use castd_storage::MemberId;
 use castd_storage::majority::{Digests, Verdict};
 
-use super::Quarantine;
-use crate::peer_transport::PeerStatus;
+use crate::messages::cluster_monitor::Quarantine;
+use crate::messages::peer_transport::PeerStatus;
 
 /// The outcome of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,40 +1,14 @@
-//! Decides how a member adapts to peers that run etcd: which proposals it refuses, and which
-//! [`PeerRules`] it proposes. Also warns about configurations in which castd and etcd can diverge.
+//! Decides how a member adapts to peers that run etcd: which [`PeerRules`] it proposes. Also
+//! warns about configurations in which castd and etcd can diverge.
 
 use std::collections::BTreeSet;
 
-use castd_proto::etcdserverpb::internal_raft_request::Op;
-use castd_storage::auth::{AuthState, Caller};
+use castd_storage::MemberId;
+use castd_storage::auth::AuthState;
 use castd_storage::cluster::ClusterState;
-use castd_storage::log_entry::introduced_in;
-use castd_storage::mixed::{Difference, PeerRules, Program, check_proposal};
-use castd_storage::{Error, MemberId};
+use castd_storage::mixed::{Difference, PeerRules, Program};
 
-use crate::peer_transport::PeerStatus;
-
-/// Checks that all members support an operation, and would apply it with the same result as this
-/// member.
-pub(super) fn check_members_can_apply(
-    own_id: MemberId,
-    cluster: &ClusterState,
-    peers: &PeerStatus,
-    caller: &Caller,
-    op: &Op,
-) -> Result<(), Error> {
-    // Refuse an operation that is newer than the cluster version, because a member exits when it
-    // finds an unknown operation in the log.
-    if introduced_in(op).is_some_and(|version| !cluster.is_at_least(version)) {
-        return Err(Error::NotCapable);
-    }
-    for id in cluster.members.keys() {
-        if *id != own_id {
-            // The program says whether the peer runs castd or etcd, and which release of etcd.
-            let program = peers.programs.get(id).copied();
-            check_proposal(op, caller, cluster, program)?;
-        }
-    }
-    Ok(())
-}
+use crate::messages::peer_transport::PeerStatus;
 
 /// Computes the [`PeerRules`] (the etcd behavior that castd imitates) for the etcd versions of the
 /// connected peers. Returns `None` if these rules are already in effect.

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use tokio::sync::Notify;
 
 use crate::framework::{Clock, Mailbox, Published};
-use crate::peer_transport::{PeerMessage, ask_peer};
+use crate::messages::peer_transport::{PeerMessage, ask_peer};
 
 /// How long to wait for a peer to report its versions.
 const INFO_TIMEOUT: Duration = Duration::from_secs(3);

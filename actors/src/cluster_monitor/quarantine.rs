@@ -8,26 +8,10 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
+use castd_storage::MemberId;
 use castd_storage::disk::{Disk, RealDisk, private_file};
-use castd_storage::{Error, MemberId};
 
-/// Whether a member is quarantined. To survive restarts, the state is stored as an empty file in
-/// the checkpoint directory. The file's name identifies the state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Quarantine {
-    /// The member is not quarantined.
-    #[default]
-    None,
-    /// The member is quarantined, because its data differs from the majority's data.
-    Active,
-    /// The initial corruption check has found a difference, but no majority of the voters agree yet
-    /// on which data is right. Until they do, the member acts as if it were quarantined. However,
-    /// it still gives its hash to castd peers, which need the hash to find a majority.
-    Undecided,
-    /// The operator has ended the quarantine. The member cannot be quarantined again until its data
-    /// has matched the majority's data at least once.
-    Lifted,
-}
+use crate::messages::cluster_monitor::Quarantine;
 
 impl Quarantine {
     /// The states that are stored as a file, and the name of each file.
@@ -36,22 +20,6 @@ impl Quarantine {
         (Self::Lifted, "quarantine.lifted"),
         (Self::Undecided, "quarantine.undecided"),
     ];
-
-    /// The error with which the member refuses requests for keys in this state; `None` if it serves
-    /// them.
-    pub fn error(self) -> Option<Error> {
-        match self {
-            Self::Active => Some(Error::Quarantined),
-            Self::Undecided => Some(Error::AwaitsMajority),
-            Self::None | Self::Lifted => None,
-        }
-    }
-
-    /// Whether the member must keep its data to itself. If so, it serves no keys, sends no
-    /// snapshots, and avoids being the leader.
-    pub fn withholds_data(self) -> bool {
-        self.error().is_some()
-    }
 
     /// Reads the state from a member's checkpoint directory.
     ///

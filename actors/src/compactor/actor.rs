@@ -16,12 +16,14 @@ use castd_storage::quota::Quota;
 use castd_storage::{Error, MemberId};
 use tokio::sync::{Semaphore, oneshot};
 
-use super::{CompactorMessage, HashRequest, Schedule};
+use super::Schedule;
 use crate::framework::{Actor, Context, Inbox, Published, Publisher, ThreadMailbox, Throttle};
-use crate::mvcc::{MvccMessage, QueryReply};
-use crate::raft_node::RaftStatus;
-use crate::raft_node::proposer::Proposer;
-use crate::storage_monitor::FailureReporter;
+use crate::messages::compactor::{CompactorMessage, HashRequest};
+use crate::messages::mvcc::MvccMessage;
+use crate::messages::proposer::Proposer;
+use crate::messages::raft_node::RaftStatus;
+use crate::messages::reply::QueryReply;
+use crate::messages::storage_monitor::FailureReporter;
 
 /// Number of compactions whose hashes are kept, as in etcd.
 const HASHES_MAX: usize = 10;

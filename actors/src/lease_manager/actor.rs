@@ -6,18 +6,19 @@ use std::time::Duration;
 use castd_proto::castdpb::{Question, answer, question};
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest};
-use castd_storage::mvcc::LeaseChange;
+use castd_storage::mvcc::{LeaseChange, LeaseMeta};
 use castd_storage::{Error, InjectedFault, LogIndex, MemberId, Term, is_injected};
 use futures_util::future::join_all;
 
 use super::holders::Holders;
 use super::keep_alives::{Action, Arrival, Effects, KeepAliveQueue, Role};
 use super::replies::{FollowerBatches, KeepAliveReply, Receiver};
-use super::{LeaseCore, LeaseMessage, LeaseMetrics};
+use super::{KeepAliveSettings, LeaseCore, LeaseMetrics, LeaseSettings};
 use crate::framework::{Actor, Context, Inbox, Mailbox, Published};
-use crate::peer_transport::{PeerMessage, PeerStatus};
-use crate::raft_node::proposer::Proposer;
-use crate::raft_node::{RaftMessage, RaftStatus, ReadReply};
+use crate::messages::lease_manager::{LEASES_PER_PAGE, LeaseMessage};
+use crate::messages::peer_transport::{PeerMessage, PeerStatus};
+use crate::messages::proposer::Proposer;
+use crate::messages::raft_node::{RaftMessage, RaftStatus, ReadReply};
 
 /// The interval at which the leader looks for expired leases.
 pub const TICK: Duration = Duration::from_millis(100);
@@ -26,8 +27,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause between two calls of [`LeaseCore::step`]. It lets RaftNode run, which shares this
 /// actor's thread.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
-/// Maximum number of leases in one answer to [`LeaseMessage::List`].
-pub const LEASES_PER_PAGE: usize = 8192;
 
 /// LeaseManager's connections to other actors.
 #[derive(Debug)]
@@ -66,17 +65,19 @@ pub struct LeaseManager {
 }
 
 impl LeaseManager {
-    /// Creates the actor with its inbox.
+    /// Creates the actor for the `leases` that the store has.
     pub fn new(
-        core: LeaseCore,
-        keep_alives: KeepAliveQueue<KeepAliveReply>,
+        settings: LeaseSettings,
+        keep_alives: KeepAliveSettings,
+        leases: impl IntoIterator<Item = LeaseMeta>,
+        now_ms: u64,
         edges: LeaseEdges,
         messages: Inbox<LeaseMessage>,
         metrics: LeaseMetrics,
     ) -> Self {
         Self {
-            core,
-            keep_alives,
+            core: LeaseCore::new(settings, leases, now_ms),
+            keep_alives: KeepAliveQueue::new(keep_alives),
             follower_batches: FollowerBatches::default(),
             applied_term: Term::ZERO,
             holders: Holders::default(),

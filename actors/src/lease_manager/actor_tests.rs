@@ -1,7 +1,8 @@
 //! Tests of the actor with a clock that the test sets.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::Waker;
 
 use castd_storage::mvcc::LeaseMeta;
@@ -11,6 +12,7 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::framework::{Clock, Driver, MailboxRegistry, Pool, Publisher, Runtime};
 use crate::lease_manager::{KeepAliveSettings, LeaseSettings};
+use crate::messages::lease_manager::LEASES_PER_PAGE;
 
 /// Creates the LeaseManager of a follower. It has `leases` leases, each with a TTL of ten seconds.
 fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseMessage>) {
@@ -28,12 +30,10 @@ fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseM
         own: own.clone(),
     };
     let manager = LeaseManager::new(
-        LeaseCore::new(
-            settings,
-            (1..=leases).map(|id| LeaseMeta { id, ttl_s: 10, remaining_s: 0 }),
-            0,
-        ),
-        KeepAliveQueue::new(KeepAliveSettings::default()),
+        settings,
+        KeepAliveSettings::default(),
+        (1..=leases).map(|id| LeaseMeta { id, ttl_s: 10, remaining_s: 0 }),
+        0,
         edges,
         messages,
         LeaseMetrics::new(&Registry::new()).unwrap(),

@@ -17,9 +17,9 @@ use castd_proto::etcdserverpb::LeaseCheckpoint;
 use castd_storage::mvcc::{LeaseChange, LeaseMeta};
 use castd_storage::{InjectedFault, Term, is_injected};
 
-use super::Remaining;
 use super::clock::LeaseClock;
-use super::schedule::{Garbage, Lease, LeaseDeadline, Schedule, millis};
+use super::schedule::{Garbage, Lease, Schedule, millis};
+use crate::messages::lease_manager::{LeaseDeadline, Remaining};
 
 /// Maximum number of expired leases that are revoked in one batch while the cluster has no other
 /// writes.

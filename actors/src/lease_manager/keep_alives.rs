@@ -27,6 +27,7 @@ use std::mem;
 use castd_storage::{Error, InjectedFault, MemberId, Term, is_injected};
 
 use super::core::{KeepAliveOutcome, LeaseCore};
+use crate::messages::lease_manager::STILL_WAITING;
 
 /// Limits of the queue.
 #[derive(Clone, Copy, Debug)]
@@ -126,10 +127,6 @@ impl<R> Default for Effects<R> {
         Self { answers: Vec::new(), renewed: 0, actions: Vec::new() }
     }
 }
-
-/// A special TTL value in the leader's answer to a forwarded batch of keep-alives. It means that
-/// the leader has not renewed this lease yet.
-pub const STILL_WAITING: i64 = -1;
 
 /// The circumstances in which a keep-alive has reached this member.
 #[derive(Clone, Copy, Debug, Default)]

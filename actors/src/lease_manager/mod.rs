@@ -35,24 +35,17 @@
 mod actor;
 mod clock;
 mod core;
-mod handle;
 mod holders;
 mod keep_alives;
-mod messages;
 mod metrics;
 mod replies;
 mod schedule;
 #[cfg(test)]
 mod tests;
 
-pub use actor::{LEASES_PER_PAGE, LeaseEdges, LeaseManager, TICK};
-pub use core::{KeepAliveOutcome, LeaseCore, LeaseSettings};
-pub(crate) use handle::KEEP_ALIVES_MAX;
-pub use handle::{LeaseHandle, LeaseInfo};
-pub use keep_alives::{
-    Action, Arrival, Effects, KeepAliveQueue, KeepAliveSettings, Role, STILL_WAITING,
-};
-pub use messages::{LeaseMessage, Remaining};
+use self::core::LeaseCore;
+
+pub use actor::{LeaseEdges, LeaseManager};
+pub use core::LeaseSettings;
+pub use keep_alives::KeepAliveSettings;
 pub use metrics::LeaseMetrics;
-pub use replies::{KeepAliveReply, Receiver};
-pub use schedule::LeaseDeadline;

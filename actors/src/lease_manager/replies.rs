@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use castd_storage::Error;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::keep_alives::STILL_WAITING;
+use crate::messages::lease_manager::STILL_WAITING;
 
 /// The receiver of the answer to one keep-alive.
 #[derive(Debug)]

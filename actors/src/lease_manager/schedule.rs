@@ -2,14 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The time at which a lease expires, or is due for a checkpoint. Sorts by time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LeaseDeadline {
-    /// The deadline, in milliseconds on LeaseManager's clock.
-    pub at_ms: u64,
-    /// The lease's id.
-    pub id: i64,
-}
+use crate::messages::lease_manager::LeaseDeadline;
 
 /// The TTL, the expiry time and the checkpoint state of one lease.
 #[derive(Clone, Copy, Debug, Default)]

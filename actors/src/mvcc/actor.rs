@@ -24,20 +24,18 @@ use tokio::sync::oneshot;
 use super::backpressure::{Backpressure, Hold};
 use super::checkpoint_schedule::CheckpointSchedule;
 use super::defragmentation::Defragmentation;
-use super::reply::ReplyBatch;
-use super::{
-    ApplyBatch, CheckpointPolicy, EventBatch, MvccMessage, MvccMetrics, Operation, QueryReply,
-    Reply,
-};
-use crate::actor_system::Budgets;
-use crate::apply_loop::Install;
-use crate::checkpointer::CheckpointerHandle;
-use crate::compactor::{CompactorMessage, HashRequest};
-use crate::framework::{Actor, Context, Mailbox, Published, Publisher, ThreadInbox};
-use crate::lease_manager::LeaseMessage;
-use crate::raft_node::RaftCompletion;
-use crate::storage_monitor::FailureReporter;
-use crate::watch_hub::HubMessage;
+use super::{CheckpointPolicy, MvccMetrics};
+use crate::framework::{Actor, Context, Mailbox, Published, Publisher, ThreadInbox, ThreadMailbox};
+use crate::messages::apply_loop::Install;
+use crate::messages::budgets::Budgets;
+use crate::messages::checkpointer::CheckpointMessage;
+use crate::messages::compactor::{CompactorMessage, HashRequest};
+use crate::messages::lease_manager::LeaseMessage;
+use crate::messages::mvcc::{ApplyBatch, MvccMessage, Operation};
+use crate::messages::raft_node::RaftCompletion;
+use crate::messages::reply::{QueryReply, Reply, ReplyBatch};
+use crate::messages::storage_monitor::FailureReporter;
+use crate::messages::watch_hub::{EventBatch, HubMessage};
 
 /// Maximum size of the key-value pairs that Mvcc copies into one reply. Further pairs are
 /// *deferred*: the reply carries a view of the store, from which the network service reads them.
@@ -64,7 +62,7 @@ pub struct MvccEdges {
     /// Receives the compactions to hash, and is notified when a write exceeds the quota.
     pub compactor: Mailbox<CompactorMessage>,
     /// Receives the views to be saved as checkpoints.
-    pub checkpointer: CheckpointerHandle,
+    pub checkpointer: ThreadMailbox<CheckpointMessage>,
     /// Receives the failures of block files.
     pub failures: FailureReporter,
     /// Has the limit of unsaved values. At that limit, writes wait for the checkpoint.
@@ -80,8 +78,8 @@ pub struct MvccSettings {
     pub slow_apply: Duration,
     /// The space quota.
     pub quota: Quota,
-    /// Whether Compactor hashes each compaction; see
-    /// [`ActorSystemConfig`](crate::actor_system::ActorSystemConfig).
+    /// Whether Compactor hashes each compaction. Hashing needs a thread, so the simulator turns it
+    /// off.
     pub hash_compactions: bool,
     /// The last index in the raft log when the process started. Entries up to this index are
     /// replayed without checking the quota.

@@ -16,8 +16,9 @@ use castd_storage::{EntryId, LogIndex};
 use proptest::prelude::*;
 
 use super::actor_tests::{TERM, TestActor, next, snapshot_of};
-use super::*;
-use crate::raft_node::RaftCompletion;
+use crate::messages::mvcc::MvccMessage;
+use crate::messages::raft_node::RaftCompletion;
+use crate::messages::reply::QueryReply;
 
 #[derive(Clone, Copy, Debug)]
 enum Op {

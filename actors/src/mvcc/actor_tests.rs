@@ -24,16 +24,20 @@ use prometheus::Registry;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::actor_system::Budgets;
-use crate::apply_loop::Install;
-use crate::checkpointer::{CheckpointEvents, CheckpointMetrics, Checkpointer, checkpoint_writer};
-use crate::compactor::CompactorMessage;
-use crate::framework::{Inbox, MailboxRegistry, Published, Publisher, Runtime, ThreadMailbox};
-use crate::lease_manager::LeaseMessage;
-use crate::mvcc::QueryReply;
-use crate::raft_node::RaftCompletion;
-use crate::storage_monitor::FailureReporter;
-use crate::watch_hub::HubMessage;
+use crate::framework::{
+    Actor, Context, Inbox, MailboxRegistry, Published, Publisher, Runtime, ThreadInbox,
+    ThreadMailbox,
+};
+use crate::messages::apply_loop::Install;
+use crate::messages::budgets::Budgets;
+use crate::messages::checkpointer::CheckpointMessage;
+use crate::messages::compactor::CompactorMessage;
+use crate::messages::lease_manager::LeaseMessage;
+use crate::messages::mvcc::{ApplyBatch, MvccHandle, MvccMessage, Operation};
+use crate::messages::raft_node::RaftCompletion;
+use crate::messages::reply::QueryReply;
+use crate::messages::storage_monitor::FailureReporter;
+use crate::messages::watch_hub::HubMessage;
 
 const IDENTITY: Identity = Identity { cluster_id: ClusterId::new(9), member_id: MemberId::new(2) };
 /// The term of all entries that the tests apply.
@@ -80,15 +84,37 @@ impl CheckpointStore for GatedCheckpoints {
     }
 }
 
-struct Events(ThreadMailbox<MvccMessage>);
+/// Stands in for Checkpointer.
+struct Saver {
+    checkpoints: Box<dyn CheckpointStore>,
+    inbox: ThreadInbox<CheckpointMessage>,
+    mvcc: ThreadMailbox<MvccMessage>,
+}
 
-impl CheckpointEvents for Events {
-    fn written(&mut self, checkpoint: CheckpointWritten) {
-        self.0.send_blocking(MvccMessage::CheckpointWritten(checkpoint));
+impl Actor for Saver {
+    const NAME: &'static str = "saver";
+
+    fn step(&mut self, context: &mut Context<Self>) {
+        match context.take_one(&self.inbox) {
+            Some(CheckpointMessage::Write(job)) => {
+                let written = self.checkpoints.write(&job).unwrap();
+                self.mvcc.send_blocking(MvccMessage::CheckpointWritten(written));
+            }
+            Some(CheckpointMessage::Stop) => context.stop(),
+            None => {}
+        }
     }
+}
 
-    fn failed(&mut self, error: StoreError) {
-        panic!("{error}");
+struct SaverThread {
+    mailbox: ThreadMailbox<CheckpointMessage>,
+    thread: JoinHandle<()>,
+}
+
+impl SaverThread {
+    fn stop(self) {
+        self.mailbox.send_blocking(CheckpointMessage::Stop);
+        self.thread.join().unwrap();
     }
 }
 
@@ -110,7 +136,7 @@ fn settings() -> MvccSettings {
 pub(super) struct TestActor {
     pub(super) mvcc: ThreadMailbox<MvccMessage>,
     thread: JoinHandle<()>,
-    checkpointer: Checkpointer,
+    checkpointer: SaverThread,
     pub(super) view: Published<View>,
     pub(super) raft: Inbox<RaftCompletion>,
     leases: Inbox<LeaseMessage>,
@@ -138,10 +164,10 @@ impl TestActor {
         let (hub_mailbox, hub) = mailboxes.mailbox("hub", 1024);
         let (compactor_mailbox, compactor) = mailboxes.mailbox("compactor", COMPACTOR_MESSAGES);
         let registry = Registry::new();
-        let events = Box::new(Events(mvcc.clone()));
-        let metrics = CheckpointMetrics::register(&registry).unwrap();
-        let (link, writer) = checkpoint_writer(checkpoints, events, metrics, &mailboxes);
-        let checkpointer = Checkpointer::run(link.clone(), writer, &Runtime::default()).unwrap();
+        let (link, saver_inbox) = mailboxes.thread_mailbox("checkpointer", 1);
+        let saver = Saver { checkpoints, inbox: saver_inbox, mvcc: mvcc.clone() };
+        let thread = Runtime::default().spawn_on_thread("saver", saver).unwrap();
+        let checkpointer = SaverThread { mailbox: link.clone(), thread };
         let publisher = Publisher::new(store.view(
             LogIndex::new(index),
             TERM,
@@ -188,7 +214,7 @@ impl TestActor {
     pub(super) fn stop(self) {
         self.mvcc.send_blocking(MvccMessage::Stop);
         self.thread.join().unwrap();
-        self.checkpointer.stop().unwrap();
+        self.checkpointer.stop();
     }
 }
 
@@ -427,7 +453,7 @@ fn stop_orders_due_checkpoint_while_another_is_written() {
     finish.send(()).unwrap();
     assert_eq!(started.recv_timeout(TIMEOUT).unwrap().applied_index.get(), 8);
     finish.send(()).unwrap();
-    mvcc.checkpointer.stop().unwrap();
+    mvcc.checkpointer.stop();
 }
 
 #[test]
@@ -467,7 +493,7 @@ fn stop_cleanly(world: World) -> (Option<CheckpointJob>, bool) {
     mvcc.mvcc.send_blocking(MvccMessage::StopCleanly { is_due });
     mvcc.thread.join().unwrap();
     finish.send(()).unwrap();
-    mvcc.checkpointer.stop().unwrap();
+    mvcc.checkpointer.stop();
     (started.try_recv().ok(), answer.try_recv().unwrap())
 }
 

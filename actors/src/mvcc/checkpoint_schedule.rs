@@ -14,9 +14,9 @@ use castd_storage::wal::Identity;
 use castd_storage::{InjectedFault, LogIndex, is_injected};
 use prometheus::IntGauge;
 
-use crate::checkpointer::CheckpointerHandle;
-use crate::framework::{Mailbox, SendError};
-use crate::raft_node::RaftCompletion;
+use crate::framework::{Mailbox, SendError, ThreadMailbox};
+use crate::messages::checkpointer::CheckpointMessage;
+use crate::messages::raft_node::RaftCompletion;
 
 /// A checkpoint is also due when the entries since the last checkpoint took this long to apply,
 /// because replaying them after a restart would take as long.
@@ -53,7 +53,7 @@ enum State {
 pub(super) struct CheckpointSchedule {
     identity: Identity,
     pub(super) policy: CheckpointPolicy,
-    checkpointer: CheckpointerHandle,
+    checkpointer: ThreadMailbox<CheckpointMessage>,
     raft: Mailbox<RaftCompletion>,
     /// A metric that is 1 from the installation of a snapshot until the snapshot's checkpoint is
     /// durable.
@@ -91,7 +91,7 @@ impl CheckpointSchedule {
     pub(super) fn new(
         identity: Identity,
         policy: CheckpointPolicy,
-        checkpointer: CheckpointerHandle,
+        checkpointer: ThreadMailbox<CheckpointMessage>,
         raft: Mailbox<RaftCompletion>,
         installing: IntGauge,
         last_index: LogIndex,
@@ -225,7 +225,7 @@ impl CheckpointSchedule {
     /// and is requested again later.
     fn request(&mut self, job: CheckpointJob) {
         let index = job.view.applied_index();
-        if self.checkpointer.try_write(job).is_ok() {
+        if self.checkpointer.try_send(CheckpointMessage::Write(job)).is_ok() {
             self.state = State::Writing;
             self.reset_counters(index);
         }
@@ -318,11 +318,13 @@ impl CheckpointSchedule {
     /// mailbox is full, the job is kept, and is sent again when the running checkpoint has been
     /// written.
     fn request_for_snapshot(&mut self, job: CheckpointJob) {
-        match self.checkpointer.try_write(job) {
+        match self.checkpointer.try_send(CheckpointMessage::Write(job)) {
             Ok(()) => self.state = State::WritingSnapshot,
-            Err(SendError::Full(job)) => self.state = State::WritingBeforeSnapshot(Box::new(job)),
+            Err(SendError::Full(CheckpointMessage::Write(job))) => {
+                self.state = State::WritingBeforeSnapshot(Box::new(job))
+            }
             // The member is shutting down.
-            Err(SendError::Closed(_)) => {}
+            Err(_) => {}
         }
     }
 }

@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use castd_storage::LogIndex;
 
-use super::QueryReply;
 use super::metrics::DefragMetrics;
+use crate::messages::reply::QueryReply;
 
 #[derive(Clone, Copy, Debug)]
 enum Stage {

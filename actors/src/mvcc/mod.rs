@@ -21,10 +21,7 @@ mod actor;
 mod backpressure;
 mod checkpoint_schedule;
 mod defragmentation;
-mod handle;
-mod messages;
 mod metrics;
-mod reply;
 
 #[cfg(test)]
 mod actor_model_tests;
@@ -33,7 +30,4 @@ mod actor_tests;
 
 pub use actor::{Mvcc, MvccEdges, MvccSettings};
 pub use checkpoint_schedule::CheckpointPolicy;
-pub use handle::MvccHandle;
-pub use messages::{ApplyBatch, EventBatch, MvccMessage, Operation, QueryReply};
 pub use metrics::{MvccMetrics, StoreCounters};
-pub use reply::{CommitNotice, Delivery, Reply, ReplySender, Withdrawal};

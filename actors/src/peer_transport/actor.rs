@@ -17,12 +17,13 @@ use tokio::sync::{oneshot, watch};
 use tonic::service::Routes;
 
 use super::grpc::callers::Callers;
-use super::grpc::service::PeerService;
-use super::link::actor::{self as link, LinkHandle};
+use super::grpc::service::{PeerService, QuestionHandler, ServiceEdges};
+use super::link::actor as link;
+use super::link::actor::LinkHandle;
 use super::link::context::{LinkContext, LossReporter, PendingQuestion};
 use super::link::directions::Blocked;
-use super::link::queue::{Lane, LaneSender};
-use super::messages::{CallerEvent, CallerMessage, EtcdStream, Notice, PeerMessage, PeerStatus};
+use super::link::queue::LaneSender;
+use super::messages::{CallerEvent, CallerMessage, EtcdStream, LinkMessage, Notice};
 use super::metrics::PeerMetrics;
 use super::reachability::{Effect, OpenStreams, Reachability};
 use super::settings::PeerSettings;
@@ -33,7 +34,8 @@ use super::wire::{CallMetadata, Refusal};
 use crate::framework::{
     Actor, Context, Inbox, Mailbox, MailboxRegistry, Published, Publisher, Throttle, timer_now,
 };
-use crate::raft_node::RaftInbound;
+use crate::messages::peer_transport::{Lane, PeerMessage, PeerStatus};
+use crate::messages::raft_node::RaftInbound;
 
 /// How often failed links are restarted, and unneeded links are stopped.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,13 +58,13 @@ const LEARNER_BURST_BYTES: usize = 16 << 20;
 /// Capacity of the mailbox of the snapshot rate limiter. Each snapshot transfer sends one
 /// [`PaceRequest`] at a time, and waits if the mailbox is full.
 const PACE_REQUESTS_MAX: usize = 64;
+/// Capacity of the mailbox in which the links and the service report their events.
+const LINK_MESSAGES_MAX: usize = 1024;
 
 /// The mailboxes that PeerTransport sends to, and the states that it reads and publishes.
 pub struct PeerEdges {
     /// RaftNode's mailbox, for reports of lost messages and of sent snapshots.
     pub raft: Mailbox<RaftInbound>,
-    /// PeerTransport's own mailbox, to which its links send their events.
-    pub transport: Mailbox<PeerMessage>,
     /// The reachability of the members is published here.
     pub status: Publisher<PeerStatus>,
     /// Publishes the ids of the peers that get their own label in the metrics of incoming requests.
@@ -74,11 +76,25 @@ pub struct PeerEdges {
     pub snapshots: Arc<dyn SnapshotSource>,
 }
 
+/// The arguments for PeerTransport's constructor. The simulator's network takes them instead.
+pub struct PeerParts {
+    /// The settings.
+    pub settings: PeerSettings,
+    /// The connections to other actors.
+    pub edges: PeerEdges,
+    /// The inbox.
+    pub messages: Inbox<PeerMessage>,
+    /// The metrics.
+    pub metrics: PeerMetrics,
+}
+
 /// The actor that manages the connections to all peers; see the [module](super).
 pub struct PeerTransport {
     pub(super) settings: Arc<PeerSettings>,
     pub(super) edges: PeerEdges,
     inbox: Inbox<PeerMessage>,
+    link_mailbox: Mailbox<LinkMessage>,
+    pub(super) link_inbox: Inbox<LinkMessage>,
     pub(super) metrics: PeerMetrics,
     pub(super) cluster: Option<Arc<ClusterState>>,
     pub(super) links: BTreeMap<MemberId, LinkHandle>,
@@ -111,12 +127,9 @@ struct RemovedLink {
 
 impl PeerTransport {
     /// Creates the actor without links. The first [`PeerMessage::Members`] starts the links.
-    pub fn new(
-        settings: PeerSettings,
-        edges: PeerEdges,
-        inbox: Inbox<PeerMessage>,
-        metrics: PeerMetrics,
-    ) -> Self {
+    pub fn new(parts: PeerParts, mailboxes: &MailboxRegistry) -> Self {
+        let PeerParts { settings, edges, messages: inbox, metrics } = parts;
+        let (link_mailbox, link_inbox) = mailboxes.mailbox("peer_links", LINK_MESSAGES_MAX);
         // This mailbox is internal, so it is not in the registry that the metrics list.
         let (pace_mailbox, pace_inbox) =
             MailboxRegistry::default().mailbox("snapshot_pace", PACE_REQUESTS_MAX);
@@ -136,6 +149,8 @@ impl PeerTransport {
             settings: Arc::new(settings),
             edges,
             inbox,
+            link_mailbox,
+            link_inbox,
             metrics,
             cluster: None,
             links: BTreeMap::new(),
@@ -148,12 +163,20 @@ impl PeerTransport {
         }
     }
 
-    /// Lets this member serve peers that cannot dial it. This member then opens a connection to
-    /// such a peer (a *callback*), and answers the peer's requests on that connection with
-    /// `service`.
-    #[must_use]
-    pub fn with_service(self, service: Option<PeerService>) -> Self {
-        Self { grpc_routes: service.map(|service| service.grpc_routes()), ..self }
+    /// Creates the service that peers call. The links also serve it on their callbacks, for peers
+    /// that cannot dial this member.
+    pub fn serve(&mut self, questions: Arc<dyn QuestionHandler>) -> PeerService {
+        let edges = ServiceEdges {
+            raft: self.edges.raft.clone(),
+            transport: self.link_mailbox.clone(),
+            view: self.edges.view.clone(),
+            status: self.edges.status.reader(),
+            questions,
+        };
+        let service =
+            PeerService::new(PeerSettings::clone(&self.settings), edges, self.metrics.clone());
+        self.grpc_routes = Some(service.grpc_routes());
+        service
     }
 
     fn handle(&mut self, message: PeerMessage) {
@@ -166,9 +189,14 @@ impl PeerTransport {
             PeerMessage::Ask { to, question, token, reply } => {
                 self.ask(to, PendingQuestion::new(question, token, reply));
             }
-            PeerMessage::Notice(notice) => self.handle_notice(notice),
-            PeerMessage::EtcdStream(stream) => self.handle_etcd_stream(stream),
-            PeerMessage::Caller(message) => self.handle_caller(message),
+        }
+    }
+
+    fn handle_link_message(&mut self, message: LinkMessage) {
+        match message {
+            LinkMessage::Notice(notice) => self.handle_notice(notice),
+            LinkMessage::EtcdStream(stream) => self.handle_etcd_stream(stream),
+            LinkMessage::Caller(message) => self.handle_caller(message),
         }
     }
 
@@ -361,7 +389,7 @@ impl PeerTransport {
             loss_reporter: LossReporter::new(peer, self.edges.raft.clone(), self.settings.tick),
             metrics,
             snapshot_pace: self.pace_mailbox.clone(),
-            transport: self.edges.transport.clone(),
+            transport: self.link_mailbox.clone(),
             term: self.term.reader(),
             outages: Arc::default(),
             grpc_routes: self.grpc_routes.clone(),
@@ -767,6 +795,13 @@ impl Actor for PeerTransport {
             self.supervise(|transport| {
                 for message in messages {
                     transport.handle(message);
+                }
+            });
+        }
+        if let Some(messages) = context.take_batch(&mut self.link_inbox) {
+            self.supervise(|transport| {
+                for message in messages {
+                    transport.handle_link_message(message);
                 }
             });
         }

@@ -36,13 +36,12 @@ const fn id(number: u64) -> MemberId {
 fn transport() -> (PeerTransport, Registry) {
     let mailboxes = MailboxRegistry::default();
     let (raft, _) = mailboxes.mailbox("raft_inbound", 64);
-    let (mailbox, messages) = mailboxes.mailbox("peer_transport", 64);
+    let (_, messages) = mailboxes.mailbox("peer_transport", 64);
     let registry = Registry::new();
     let known_callers = Publisher::new(Default::default());
     let metrics = PeerMetrics::new(&registry, known_callers.reader()).unwrap();
     let edges = PeerEdges {
         raft,
-        transport: mailbox,
         status: Publisher::new(PeerStatus::default()),
         known_callers,
         view: Published::new(Store::default().view(LogIndex::new(1), Term::new(1), Arc::default())),
@@ -51,7 +50,8 @@ fn transport() -> (PeerTransport, Registry) {
     let identity = Identity { cluster_id: ClusterId::new(1), member_id: id(1) };
     let mut settings = PeerSettings::new(identity, "3.7.0", SECOND / 10, SECOND);
     settings.keepalive_timeout = 2 * SECOND;
-    let mut transport = PeerTransport::new(settings, edges, messages, metrics);
+    let mut transport =
+        PeerTransport::new(PeerParts { settings, edges, messages, metrics }, &mailboxes);
     transport.handle(PeerMessage::Members(Arc::new(cluster([1, 2]))));
     (transport, registry)
 }

@@ -1,26 +1,9 @@
-//! A *question* is a request to another member, such as a lease renewal. This module sends
-//! questions, and defines their errors.
+//! A *question* is a request to another member, such as a lease renewal. This module defines
+//! the errors of questions.
 
-use castd_proto::castdpb::{Answer, Question, question};
-use castd_storage::auth::Secret;
-use castd_storage::{Error, MemberId};
+use castd_storage::Error;
 
-use super::PeerMessage;
 use super::connect::error::LinkError;
-use crate::framework::Mailbox;
-
-/// Sends a request (`question`) to the member `to` through PeerTransport, and waits for the answer.
-/// `token` is the client's auth token, if the request is made on behalf of a client.
-pub(crate) async fn ask_peer(
-    transport: &Mailbox<PeerMessage>,
-    to: MemberId,
-    question: question::Question,
-    token: Option<Secret>,
-) -> Result<Answer, Error> {
-    // Wrap the `oneof` value in its protobuf message.
-    let question = Question { question: Some(question) };
-    transport.try_ask(|reply| PeerMessage::Ask { to, question, token, reply }).await?
-}
 
 /// Why a request to another member has failed. [`Self::into_error`] converts it to the [`Error`]
 /// that code outside of PeerTransport sees.

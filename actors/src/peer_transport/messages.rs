@@ -1,52 +1,19 @@
-//! The messages to PeerTransport, and the status that it publishes.
-
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Instant;
+//! The messages that the links and the service send to the actor. No other actor sees them.
 
 use bytes::Bytes;
-use castd_proto::castdpb::{Answer, Question};
-use castd_storage::auth::Secret;
-use castd_storage::cluster::ClusterState;
 use castd_storage::etcd::StreamKind;
 use castd_storage::mixed::Program;
 use castd_storage::mvcc::KeyBudget;
-use castd_storage::{ClusterId, Error, MemberId, Term};
-use raft::eraftpb::Message;
+use castd_storage::{ClusterId, MemberId, Term};
 use tokio::sync::{mpsc, oneshot};
 
 use super::connect::dialer::Socket;
-use super::link::queue::Lane;
 use super::wire::Refusal;
+use crate::messages::peer_transport::Lane;
 
-/// Messages to PeerTransport.
+/// A message to the actor's private mailbox.
 #[derive(Debug)]
-pub enum PeerMessage {
-    /// Raft messages to send, in order. Any of them may be lost. The data of a `MsgSnapshot` is
-    /// exported from the store (Mvcc) only when the snapshot is sent, so the data may be newer than
-    /// the index in the message.
-    Send(Vec<Message>),
-    /// The current and the removed members of the cluster.
-    Members(Arc<ClusterState>),
-    /// Sends a request, such as a lease renewal, to another member.
-    ///
-    /// `reply` always gets a result, at the latest after
-    /// [`PeerSettings::ask_timeout`](super::PeerSettings). Only a hash request to a peer that runs
-    /// etcd may take longer. If the member does not answer, the result is:
-    ///
-    /// - [`Error::NoLeader`] if the request was never sent;
-    /// - [`Error::Timeout`] if the member may have handled the request.
-    Ask {
-        /// The member that should answer.
-        to: MemberId,
-        /// The request, such as a lease renewal.
-        question: Question,
-        /// The auth token of the client on whose behalf the request is sent. etcd checks the token
-        /// before it promotes a learner.
-        token: Option<Secret>,
-        /// Receives the answer.
-        reply: oneshot::Sender<Result<Answer, Error>>,
-    },
+pub(crate) enum LinkMessage {
     /// Reports an event, such as a lost connection or a refused call. Sent by the links to the
     /// peers, and by [`PeerService`](super::PeerService).
     Notice(Notice),
@@ -59,14 +26,14 @@ pub enum PeerMessage {
 
 /// An event on the connections that one peer opens to this member, such as a new gRPC stream.
 #[derive(Debug)]
-pub struct CallerMessage {
+pub(crate) struct CallerMessage {
     pub(super) peer: MemberId,
     pub(super) event: CallerEvent,
 }
 
 /// The kind of event in a [`CallerMessage`].
 #[derive(Debug)]
-pub(super) enum CallerEvent {
+pub(crate) enum CallerEvent {
     /// The peer has opened a gRPC stream of raft messages to this member.
     Opened(CallerStream),
     /// One of the peer's gRPC streams has ended.
@@ -81,14 +48,14 @@ pub(super) enum CallerEvent {
 
 impl CallerEvent {
     /// Wraps this event and the id of its peer in a message for PeerTransport.
-    pub(super) fn about(self, peer: MemberId) -> PeerMessage {
-        PeerMessage::Caller(CallerMessage { peer, event: self })
+    pub(super) fn about(self, peer: MemberId) -> LinkMessage {
+        LinkMessage::Caller(CallerMessage { peer, event: self })
     }
 }
 
 /// A stream of raft messages from another member.
 #[derive(Debug)]
-pub(super) struct CallerStream {
+pub(crate) struct CallerStream {
     /// Sending `()` asks the peer for a callback: a new connection to this member. The channel
     /// closes when the stream ends.
     pub(super) requests: mpsc::Sender<()>,
@@ -100,7 +67,7 @@ pub(super) struct CallerStream {
 /// A peer's request for a stream in etcd's peer protocol. This member writes its raft messages for
 /// the peer into the response body.
 #[derive(Debug)]
-pub struct EtcdStream {
+pub(crate) struct EtcdStream {
     pub(super) from: MemberId,
     /// The peer URLs that the caller claims to have.
     pub(super) urls: Vec<String>,
@@ -113,7 +80,7 @@ pub struct EtcdStream {
 
 /// The protocol of a lane's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
+pub(crate) enum Protocol {
     /// castd's protocol: gRPC over HTTP/2.
     Grpc,
     /// etcd's protocol, over HTTP/1.1.
@@ -122,7 +89,7 @@ pub enum Protocol {
 
 /// An event that a link or [`PeerService`](super::PeerService) reports to PeerTransport.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Notice {
+pub(crate) enum Notice {
     /// The urgent lane, which carries the heartbeats, has connected to the peer.
     Connected {
         /// The peer at the other end of the link.
@@ -216,44 +183,4 @@ pub enum Notice {
         /// The reason.
         refusal: Refusal,
     },
-}
-
-/// The reachability of the other members.
-#[derive(Clone, Debug, Default)]
-pub struct PeerStatus {
-    /// The members that are reachable ("active"), each with the time at which it became active.
-    pub active_since: BTreeMap<MemberId, Instant>,
-    /// The program (castd or etcd) that each peer ran when it was last connected. This map may
-    /// influence which entries are proposed. It must never influence how an entry is applied,
-    /// because all members must apply an entry in the same way.
-    pub programs: BTreeMap<MemberId, Program>,
-    /// The memory limit for keys that each peer has announced last.
-    pub key_budgets: BTreeMap<MemberId, KeyBudget>,
-    /// The peers whose links are down because entries do not get through. The value is a term: raft
-    /// messages to or from that peer are dropped if their term is the same or older.
-    pub down_until_term: BTreeMap<MemberId, Term>,
-    /// Whether a peer has reported that this member was removed from the cluster.
-    pub removed: bool,
-}
-
-impl PeerStatus {
-    /// Whether a message to or from `peer` must be dropped because the link to `peer` is down. The
-    /// messages of a new election are not dropped, because they have a higher term.
-    ///
-    /// Of the incoming messages, only those in etcd's protocol are checked. In that protocol, only
-    /// the receiver notices that entries do not arrive, so the sender keeps sending heartbeats.
-    pub(super) fn drops(&self, peer: MemberId, message: &Message) -> bool {
-        let Some(down_until_term) = self.down_until_term.get(&peer) else { return false };
-        Term::new(message.term) <= *down_until_term
-    }
-
-    /// Whether this peer ran etcd when it was last connected.
-    pub fn runs_etcd(&self, peer: MemberId) -> bool {
-        matches!(self.programs.get(&peer), Some(Program::Etcd(_)))
-    }
-
-    /// The oldest version of etcd among the peers, if any of them runs etcd.
-    pub fn oldest_etcd(&self) -> Option<castd_storage::EtcdVersion> {
-        self.programs.values().filter_map(|program| program.etcd_version()).min()
-    }
 }

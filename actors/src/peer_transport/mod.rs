@@ -53,13 +53,10 @@ mod unknown_links;
 mod unknown_peers;
 mod wire;
 
-pub use actor::{PeerEdges, PeerTransport};
-pub(crate) use ask::ask_peer;
+pub use actor::{PeerEdges, PeerParts, PeerTransport};
 pub use connect::dialer::{Dialer, HttpConnection};
 pub use connect::http2;
-pub use grpc::service::{PeerService, QuestionHandler, ServiceEdges};
-pub use link::queue::Lane;
-pub use messages::{CallerMessage, EtcdStream, Notice, PeerMessage, PeerStatus, Protocol};
+pub use grpc::service::{PeerService, QuestionHandler};
 pub use metrics::PeerMetrics;
 pub use rafthttp::{CASTD_VERSION_HEADER, hash_answer, hash_request, peer_error};
 pub use settings::{BackoffLimits, EtcdLimits, PeerSettings, SILENCE_TIMEOUT};

@@ -19,8 +19,8 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::link::directions::{Blocked, Dialling, Directions};
 use super::link::lane_states::{LaneStates, LastStall};
-use super::link::queue::Lane;
-use super::messages::{PeerStatus, Protocol};
+use super::messages::Protocol;
+use crate::messages::peer_transport::{Lane, PeerStatus};
 
 /// The reason that is logged when a peer becomes inactive because entries do not reach it, although
 /// heartbeats would.

@@ -10,9 +10,8 @@ use castd_storage::wal::Identity;
 use castd_storage::{EtcdVersion, LogIndex};
 
 use super::connect::dialer::{Dialer, HttpConnection, Timeouts};
-use crate::actor_system::Budgets;
-use crate::framework::request_timeout;
-use crate::framework::{Pool, Published};
+use crate::framework::{Pool, Published, request_timeout};
+use crate::messages::budgets::Budgets;
 
 /// Maximum size of a message between members; the same limit as in etcd. The limit must leave room
 /// for the largest entry that any member accepts from its clients, plus the other fields of the

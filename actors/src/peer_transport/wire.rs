@@ -1,8 +1,7 @@
 //! Parts of the protocol between members: the metadata of a call, the reasons to refuse a call, and
 //! the encoding of errors in responses.
 
-use castd_proto::castdpb::answer;
-use castd_proto::castdpb::{Answer, Question};
+use castd_proto::castdpb::{Answer, Question, answer};
 use castd_storage::cluster::ClusterState;
 use castd_storage::mvcc::KeyBudget;
 use castd_storage::wal::Identity;
@@ -14,10 +13,10 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Code, Request, Status};
 
 use super::ask::AskError;
-use super::link::queue::Lane;
 use super::settings::PeerSettings;
-use crate::actor_system::Budgets;
 use crate::framework::Published;
+use crate::messages::budgets::Budgets;
+use crate::messages::peer_transport::Lane;
 
 const CLUSTER_ID: &str = "castd-cluster-id";
 const FROM: &str = "castd-from";

@@ -8,24 +8,24 @@ use castd_storage::snapshot::ReceivedSnapshot;
 
 use super::core::RaftCore;
 use super::effects::{AcceptedSnapshot, Effects};
-use super::messages::{RaftCompletion, RaftInbound, RaftMessage};
 use super::metrics::RaftMetrics;
-use super::read_index::read_spacing;
-use super::status::RaftStatus;
-use crate::actor_system::Budgets;
-use crate::apply_loop::{ApplyMessage, Install};
 use crate::framework::{
-    Actor, Context, FatalReport, Inbox, Mailbox, Published, Publisher, SendError,
+    Actor, Context, FatalReport, Inbox, Mailbox, Published, Publisher, SendError, ThreadMailbox,
 };
-use crate::peer_transport::{PeerMessage, PeerStatus};
-use crate::wal_writer::{WalHandle, WalMessage};
+use crate::messages::apply_loop::{ApplyMessage, Install};
+use crate::messages::budgets::Budgets;
+use crate::messages::peer_transport::{PeerMessage, PeerStatus};
+use crate::messages::raft_node::{
+    RaftCompletion, RaftInbound, RaftMessage, RaftStatus, read_spacing,
+};
+use crate::messages::wal_writer::WalMessage;
 
 /// RaftNode's connections to the rest of the member: the mailboxes of other actors, and shared
 /// state.
 #[derive(Debug)]
 pub struct RaftEdges {
-    /// The handle of WalWriter, to which RaftNode sends log appends.
-    pub wal: WalHandle,
+    /// The mailbox of WalWriter, to which RaftNode sends log appends.
+    pub wal: ThreadMailbox<WalMessage>,
     /// The mailbox of ApplyLoop, to which RaftNode sends committed entries.
     pub apply: Mailbox<ApplyMessage>,
     /// The mailbox of PeerTransport, which delivers raft messages to the peers.

@@ -16,8 +16,8 @@ use super::coalesce::coalesce;
 use super::effects::{AcceptedSnapshot, Effects};
 use super::elections::{Elections, step_down_after_removal};
 use super::flow_control::{
-    APPEND_WINDOW, Applying, COMMIT_WINDOW, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX,
-    UNCOMMITTED_BYTES_MAX, compact_log, inflight_max, step_append_response,
+    Applying, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX, UNCOMMITTED_BYTES_MAX,
+    compact_log, inflight_max, step_append_response,
 };
 use super::internals;
 use super::invariants::Durability;
@@ -26,23 +26,25 @@ use super::logger::logger;
 use super::membership::{
     Membership, awaited_removal, is_membership_change, leads_with_awaited_removal,
 };
-use super::messages::{
-    Propose, ProposeMembers, RaftCompletion, RaftInbound, RaftMessage, SnapshotHold,
-};
 use super::proposals::{Expired, Proposals};
 use super::quarantine::Quarantine;
 use super::read_index::{ExpiredRead, ReadRequests, ReadRounds, step_read_index};
 use super::removal::{Removal, answers_removal};
-use super::settings::{RaftBudgets, RaftSettings};
+use super::settings::RaftSettings;
 use super::slow_disks::{LateVotes, SlowDisks, StoreLoad};
 use super::snapshots::Snapshots;
-use super::status::{RaftStatus, replication_progress};
+use super::status::replication_progress;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
 use super::validation::{self, Verdict};
 use super::voters::is_only_voter;
-use crate::apply_loop::{Committed, CommittedEntry};
-use crate::mvcc::Reply;
+use crate::messages::apply_loop::{Committed, CommittedEntry};
+use crate::messages::budgets::RaftBudgets;
+use crate::messages::raft_node::{
+    APPEND_WINDOW, COMMIT_WINDOW, Propose, ProposeMembers, RaftCompletion, RaftInbound,
+    RaftMessage, RaftStatus, SnapshotHold,
+};
+use crate::messages::reply::Reply;
 
 /// A raft-rs node, together with castd's logic for elections, proposals, reads and snapshots. `S`
 /// is the type of the state machine's data in a received snapshot.

@@ -5,8 +5,8 @@ use castd_storage::wal::{Append, SnapshotMarker};
 use castd_storage::{LogIndex, Term};
 use raft::eraftpb::Message;
 
-use super::status::RaftStatus;
-use crate::apply_loop::Committed;
+use crate::messages::apply_loop::Committed;
+use crate::messages::raft_node::RaftStatus;
 
 /// What RaftNode has to do after a step of RaftCore. `S` is the type of the state machine's data in
 /// a received snapshot.

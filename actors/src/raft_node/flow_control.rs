@@ -11,14 +11,12 @@ use raft::{Progress, ProgressState, Raft, RawNode, StateRole};
 
 use super::internals;
 use super::log_store::LogStore;
-use super::settings::{RaftBudgets, RaftSettings};
+use super::settings::RaftSettings;
 use super::tick::Tick;
 use super::typed::TypedRaft;
+use crate::messages::budgets::RaftBudgets;
+use crate::messages::raft_node::COMMIT_WINDOW;
 
-/// Maximum number of appends that were sent to WalWriter and are not durable yet.
-pub(crate) const APPEND_WINDOW: usize = 64;
-/// Maximum number of batches that were sent to ApplyLoop and are not applied yet.
-pub(crate) const COMMIT_WINDOW: usize = 64;
 /// Maximum bytes of committed entries in one raft `Ready`.
 pub(super) const COMMITTED_BYTES_MAX: u64 = 16 << 20;
 /// Maximum bytes of entries in one message. A larger entry is sent in a message of its own.

@@ -25,17 +25,13 @@ mod effects;
 mod elections;
 mod failover;
 mod flow_control;
-mod handle;
 mod internals;
 mod invariants;
 mod log_store;
 mod logger;
 mod membership;
-mod messages;
 mod metrics;
-mod promotion_metrics;
 mod proposals;
-pub mod proposer;
 mod quarantine;
 mod read_index;
 mod removal;
@@ -45,7 +41,7 @@ mod slow_disks;
 mod snapshots;
 mod status;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod tick;
 mod typed;
 mod validation;
@@ -53,16 +49,9 @@ mod voters;
 
 pub use actor::{RaftEdges, RaftNode};
 pub use core::RaftCore;
-pub use effects::{AcceptedSnapshot, Effects};
-pub(crate) use flow_control::{APPEND_WINDOW, COMMIT_WINDOW};
-pub use handle::{MembershipRules, RaftHandle};
+#[cfg(test)]
+pub(crate) use effects::Effects;
 pub use log_store::LogStore;
-pub use messages::{
-    Propose, ProposeMembers, RaftCompletion, RaftInbound, RaftMessage, ReadReply, SnapshotHold,
-};
 pub use metrics::RaftMetrics;
-pub(crate) use promotion_metrics::PromotionMetrics;
-pub(crate) use read_index::read_spacing;
-pub use settings::{RaftBudgets, RaftSettings};
-pub use status::RaftStatus;
+pub use settings::RaftSettings;
 pub use tick::Ticks;

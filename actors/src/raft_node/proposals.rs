@@ -30,7 +30,7 @@ use super::revocations::Revocations;
 use super::settings::RaftSettings;
 use super::tick::Tick;
 use super::typed::TypedRaft;
-use crate::mvcc::Reply;
+use crate::messages::reply::Reply;
 
 /// Approximate size of a log entry in bytes, not counting its data.
 const ENTRY_OVERHEAD_BYTES: usize = 48;

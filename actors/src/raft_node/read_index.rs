@@ -7,7 +7,6 @@
 //! several. A `ConfirmLeader` request starts a round without waiting.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use castd_storage::{Error, InjectedFault, LogIndex, MemberId, Term, is_injected};
 use raft::RawNode;
@@ -15,20 +14,10 @@ use raft::eraftpb::Message;
 
 use super::internals;
 use super::log_store::LogStore;
-use super::messages::ReadReply;
 use super::settings::RaftSettings;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
-
-/// The interval between two read index requests while earlier requests are unanswered.
-///
-/// The interval grows with the number of `unanswered` requests. This limits that number to about 10
-/// at a round-trip time of 50 ms, and to about 35 at 600 ms.
-pub(crate) fn read_spacing(unanswered: usize) -> Duration {
-    const MICROS_PER_REQUEST: u64 = 500;
-    const MICROS_MIN: u64 = 4000;
-    Duration::from_micros((MICROS_PER_REQUEST * unanswered as u64).max(MICROS_MIN))
-}
+use crate::messages::raft_node::ReadReply;
 
 /// Passes a follower's read index request to the leader's raft.
 ///

@@ -3,6 +3,7 @@
 use castd_storage::{LogIndex, MemberId};
 
 use super::tick::Ticks;
+use crate::messages::budgets::RaftBudgets;
 
 /// Settings of raft. Times are in ticks, which are heartbeat intervals.
 #[derive(Clone, Debug)]
@@ -38,38 +39,4 @@ pub struct RaftSettings {
     pub read_retry_ticks: Ticks,
     /// Seed for randomizing the election timeout. It should differ between members.
     pub seed: u64,
-}
-
-/// Limits on the memory that log entries use, in bytes.
-#[derive(Clone, Copy, Debug)]
-pub struct RaftBudgets {
-    /// A leader's limit on the bytes of entries that wait for its own disk or state machine. The
-    /// same limit applies to the log that the leader keeps in memory for a follower that is
-    /// receiving a snapshot.
-    pub log_bytes: u64,
-    /// When the log in memory exceeds this size, applied entries are dropped even if there are
-    /// fewer than [`RaftSettings::snapshot_count`].
-    pub applied_log_bytes: u64,
-    /// A follower's limit on the bytes of entries that wait for its disk or state machine. Above
-    /// this limit, the follower drops further entries.
-    pub backlog_bytes: u64,
-    /// Maximum bytes of entries that were sent to ApplyLoop and are not applied yet.
-    pub applying_bytes: u64,
-    /// Maximum bytes of forwarded proposals that wait at the leader. Further proposals are dropped,
-    /// and their clients time out.
-    pub forwarded_bytes: u64,
-}
-
-impl RaftBudgets {
-    /// Budgets for tests and the simulator. With a small `backlog_bytes`, a few small entries are
-    /// enough to reach a follower's limits.
-    pub fn with_backlog(backlog_bytes: u64) -> Self {
-        Self {
-            log_bytes: (4 * backlog_bytes).max(16 << 20),
-            applied_log_bytes: 64 << 20,
-            backlog_bytes,
-            applying_bytes: backlog_bytes / 8,
-            forwarded_bytes: 64 << 20,
-        }
-    }
 }

@@ -9,9 +9,9 @@ use raft::eraftpb::{Message, MessageType, SnapshotMetadata};
 use raft::{RawNode, SnapshotStatus, StateRole};
 
 use super::log_store::LogStore;
-use super::messages::SnapshotHold;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
+use crate::messages::raft_node::SnapshotHold;
 
 /// The snapshots that this member is receiving or sending. A received snapshot moves through three
 /// fields, in this order: `accepted`, `installing` and `unsaved`. `S` is the type of the state

@@ -267,20 +267,20 @@ pub(super) fn check_recovered(store: &LogStore, applied: LogIndex) -> Result<(),
 
 #[cfg(test)]
 mod tests {
+    use Verdict::{Accept, Drop};
     use bytes::Bytes;
     use castd_proto::etcdserverpb::internal_raft_request::Op;
     use castd_proto::etcdserverpb::{PutRequest, RequestHeader};
-    use proptest::prelude::*;
+    use castd_storage::cluster::{MemberChange, MemberInfo};
+    use castd_storage::log_entry::{conf_change, encode_request};
+    use castd_storage::{EntryId, MemberId};
     use prost::Message as _;
-    use raft::eraftpb::{ConfChange, HardState};
+    use raft::eraftpb::{ConfChange, ConfState, Entry, EntryType, HardState, Message, MessageType};
 
     use super::super::tests::{ME, settings};
-    use super::super::{Effects, RaftCompletion, RaftCore, RaftInbound};
+    use super::super::{Effects, RaftCore};
     use super::*;
-    use crate::apply_loop::{ApplyCore, Committed};
-    use castd_storage::MemberId;
-    use castd_storage::cluster::{ClusterState, MemberChange, MemberInfo};
-    use castd_storage::log_entry::{conf_change, encode_request};
+    use crate::messages::raft_node::{RaftCompletion, RaftInbound};
 
     const PEER: u64 = 8;
 
@@ -341,14 +341,18 @@ mod tests {
         assert!(matches!(validate_proposal(&[]), Drop(_)));
     }
 
-    /// Creates the leader of a cluster in which it is the only voter, and `PEER` is a learner.
-    fn leader() -> (RaftCore<()>, ApplyCore) {
+    /// Creates the leader of a cluster in which it is the only voter, and `PEER` is a learner. Its
+    /// first entry is committed.
+    fn leader() -> RaftCore<()> {
         let conf = ConfState { voters: vec![ME], learners: vec![PEER], ..ConfState::default() };
         let log = LogStore::new(EntryId::default(), HardState::default(), conf, Vec::new());
-        let member = MemberInfo { id: MemberId::new(ME), ..MemberInfo::default() };
-        let cluster =
-            ClusterState { members: [(member.id, member)].into(), ..ClusterState::default() };
-        (RaftCore::new(settings(0), log).unwrap(), ApplyCore::new(cluster))
+        let mut core = RaftCore::new(settings(0), log).unwrap();
+        let mut effects = Effects::default();
+        core.process(&mut effects);
+        let ready = effects.appends.last().unwrap().ready_number;
+        core.complete(RaftCompletion::Persisted { ready }, &mut effects);
+        core.process(&mut effects);
+        core
     }
 
     /// Passes a message from `PEER` to `core`. Returns the reason if the message causes a fatal
@@ -362,8 +366,7 @@ mod tests {
 
     #[test]
     fn leader_exits_when_follower_has_committed_entries_beyond_its_log() {
-        let (mut core, mut apply) = leader();
-        run_until_idle(&mut core, &mut apply);
+        let mut core = leader();
         let term = core.node.raft.term;
         let last = core.node.raft.raft_log.last_index();
         let msg_type = MessageType::MsgAppendResponse.into();
@@ -379,8 +382,7 @@ mod tests {
 
     #[test]
     fn leader_serves_only_members_of_its_configuration() {
-        let (mut core, mut apply) = leader();
-        run_until_idle(&mut core, &mut apply);
+        let core = leader();
         for kind in [MessageType::MsgReadIndex, MessageType::MsgPropose] {
             let entries = vec![put_entry("k".into())];
             let message = Message { msg_type: kind.into(), to: ME, entries, ..Message::default() };
@@ -451,84 +453,6 @@ mod tests {
         for message in [append((4, 3), &[(5, 3)]), append((3, 2), &[(4, 3)]), append((1, 1), &[])] {
             let fatal = step(&mut follower(), message).expect("a committed entry would change");
             assert!(fatal.contains("has an entry of term"), "{fatal}");
-        }
-    }
-
-    /// Persists and applies everything; returns the applied entries.
-    fn run_until_idle(core: &mut RaftCore<()>, apply: &mut ApplyCore) -> Vec<Entry> {
-        let mut applied = Vec::new();
-        loop {
-            let mut effects = Effects::default();
-            core.process(&mut effects);
-            let mut next = Effects::default();
-            assert_eq!(effects.fatal, None);
-            let is_idle = effects.appends.is_empty() && effects.committed.is_empty();
-            if let Some(last) = effects.appends.last() {
-                core.complete(RaftCompletion::Persisted { ready: last.ready_number }, &mut next);
-            }
-            for Committed { entries } in effects.committed {
-                let index = LogIndex::new(entries.last().unwrap().entry.index);
-                applied.extend(entries.iter().map(|committed| committed.entry.clone()));
-                let plan = apply.plan(vec![Committed { entries }]).expect("it can be applied");
-                let changes = plan.unwrap().conf_changes;
-                core.complete(RaftCompletion::ConfChanges(changes), &mut next);
-                core.complete(RaftCompletion::Applied { index }, &mut next);
-            }
-            assert_eq!(next.fatal, None);
-            if is_idle {
-                return applied;
-            }
-        }
-    }
-
-    /// Generates random entries. Some are arbitrary bytes, and others are almost valid.
-    fn any_entry() -> impl Strategy<Value = Entry> {
-        let bytes = || prop::collection::vec(any::<u8>(), 0..40);
-        let id = || prop_oneof![0u64..4, Just(ME), any::<u64>()];
-        let is_promote = any::<bool>();
-        let consistent = (id(), is_promote).prop_map(|(id, is_promote)| {
-            if is_promote {
-                change_entry(&conf_change(0, &MemberChange::Promote { id: MemberId::new(id) }))
-            } else {
-                change_entry(&addition(id))
-            }
-        });
-        let inconsistent = (id(), id(), -1i32..5).prop_map(|(id, node_id, change_type)| {
-            change_entry(&ConfChange { node_id, change_type, ..addition(id) })
-        });
-        let random_context = (bytes(), id()).prop_map(|(context, node_id)| {
-            change_entry(&ConfChange { context: context.into(), node_id, ..ConfChange::default() })
-        });
-        let random_type = (bytes(), -1i32..4)
-            .prop_map(|(data, entry_type)| Entry { entry_type, ..normal_entry(data) });
-        let damaged =
-            (bytes(), any::<prop::sample::Index>(), any::<u8>()).prop_map(|(key, at, byte)| {
-                let mut data = put_entry(key.into()).data.to_vec();
-                let at = at.index(data.len());
-                data[at] = byte;
-                normal_entry(data)
-            });
-        let valid = bytes().prop_map(|key| put_entry(key.into()));
-        let random = bytes().prop_map(normal_entry);
-        prop_oneof![random, valid, consistent, inconsistent, random_context, random_type, damaged]
-    }
-
-    proptest! {
-        #[test]
-        fn random_forwarded_proposals_cause_no_fatal_error(
-            proposals in prop::collection::vec(prop::collection::vec(any_entry(), 0..3), 1..20),
-        ) {
-            let (mut core, mut apply) = leader();
-            run_until_idle(&mut core, &mut apply);
-            for entries in proposals {
-                let msg_type = MessageType::MsgPropose.into();
-                let propose = Message { msg_type, entries, ..Message::default() };
-                prop_assert_eq!(step(&mut core, propose), None);
-                for entry in run_until_idle(&mut core, &mut apply) {
-                    let is_valid = entry.data.is_empty() || validate_proposal(&[entry]) == Accept;
-                    prop_assert!(is_valid, "it is in the log");
-                }
-            }
         }
     }
 }

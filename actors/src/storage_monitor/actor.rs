@@ -11,10 +11,10 @@ use castd_storage::{LogIndex, MemberId};
 use tokio::sync::oneshot;
 
 use super::core::{Decision, Directory, Findings, decide};
-use super::messages::{ActorStop, FailureInboxes, StorageExit};
-use crate::actor_system::Budgets;
 use crate::framework::{Actor, Context, FatalReport, Mailbox, Published, Throttle, run_blocking};
-use crate::raft_node::{RaftMessage, RaftStatus};
+use crate::messages::budgets::Budgets;
+use crate::messages::raft_node::{RaftMessage, RaftStatus};
+use crate::messages::storage_monitor::{ActorStop, FailureInboxes, StorageExit};
 
 /// How often a lasting fault is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);

@@ -13,7 +13,5 @@
 
 mod actor;
 mod core;
-mod messages;
 
 pub use actor::{StorageEdges, StorageMonitor, StorageSettings};
-pub use messages::{FailureInboxes, FailureReporter, StorageExit};

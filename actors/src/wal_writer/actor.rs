@@ -6,9 +6,12 @@ use std::time::{Duration, Instant};
 use castd_storage::wal::{Wal, WalError};
 use castd_storage::{InjectedFault, LogIndex, is_injected};
 
-use super::{WalEvents, WalMessage, WalMetrics};
-use crate::framework::{Actor, Context, MailboxRegistry, ThreadInbox, ThreadMailbox};
-use crate::mvcc::QueryReply;
+use super::WalMetrics;
+use crate::framework::{Actor, Context, Mailbox, ThreadInbox};
+use crate::messages::raft_node::RaftCompletion;
+use crate::messages::reply::QueryReply;
+use crate::messages::storage_monitor::FailureReporter;
+use crate::messages::wal_writer::WalMessage;
 
 /// Once this many bytes are buffered, they are written even if more messages are waiting. On a fast
 /// disk, that write ends the group.
@@ -18,20 +21,13 @@ const COSTLY_SYNC: Duration = Duration::from_millis(50);
 /// A sync that takes longer than this is logged as a warning.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
-/// The sending end of WalWriter's mailbox.
-pub type WalHandle = ThreadMailbox<WalMessage>;
-
-/// Creates the actor and its mailbox. The mailbox holds up to `capacity` messages, and is
-/// registered in `mailboxes`.
-pub fn writer<E: WalEvents>(
-    wal: Wal,
-    mailboxes: &MailboxRegistry,
-    capacity: usize,
-    events: E,
-    metrics: WalMetrics,
-) -> (WalHandle, WalWriter<E>) {
-    let (handle, inbox) = mailboxes.thread_mailbox("wal_writer", capacity);
-    (handle, WalWriter { wal, inbox, events, metrics, last_sync_time: Duration::ZERO })
+/// The mailboxes that WalWriter sends to.
+#[derive(Debug)]
+pub struct WalEdges {
+    /// Is told which appends are durable.
+    pub raft: Mailbox<RaftCompletion>,
+    /// Receives the error that has stopped WalWriter.
+    pub failures: FailureReporter,
 }
 
 /// What to do for a group of messages after their records have been written.
@@ -48,15 +44,30 @@ struct Group {
 
 /// The actor that writes the WAL. It stops after [`WalMessage::Stop`], or after an error of the
 /// WAL.
-pub struct WalWriter<E> {
+pub struct WalWriter {
     wal: Wal,
     inbox: ThreadInbox<WalMessage>,
-    events: E,
+    edges: WalEdges,
     metrics: WalMetrics,
     pub(super) last_sync_time: Duration,
 }
 
-impl<E: WalEvents> WalWriter<E> {
+impl WalWriter {
+    /// Creates the actor with its inbox.
+    pub fn new(
+        wal: Wal,
+        edges: WalEdges,
+        inbox: ThreadInbox<WalMessage>,
+        metrics: WalMetrics,
+    ) -> Self {
+        Self { wal, inbox, edges, metrics, last_sync_time: Duration::ZERO }
+    }
+
+    fn fail(&self, error: WalError, context: &mut Context<Self>) {
+        context.stop();
+        self.edges.failures.report_stop(Self::NAME, error.into());
+    }
+
     /// Makes the actor read from `inbox`, and returns its previous inbox. The simulator relays the
     /// messages, and so decides which of them form a group.
     #[cfg(feature = "sim")]
@@ -79,7 +90,7 @@ impl<E: WalEvents> WalWriter<E> {
             "a group is confirmed before its sync"
         );
         if let Some(ready_number) = group.ready_number {
-            self.events.persisted(ready_number);
+            self.edges.raft.send_blocking(RaftCompletion::Persisted { ready: ready_number });
         }
         if let Some(index) = group.release {
             self.wal.release(index)?;
@@ -189,21 +200,19 @@ impl<E: WalEvents> WalWriter<E> {
     }
 }
 
-impl<E: WalEvents> Actor for WalWriter<E> {
+impl Actor for WalWriter {
     const NAME: &'static str = "wal_writer";
 
     fn start(&mut self, context: &mut Context<Self>) {
         if let Err(error) = self.wal.remove_unneeded_segments() {
-            context.stop();
-            self.events.failed(error);
+            self.fail(error, context);
         }
     }
 
     fn step(&mut self, context: &mut Context<Self>) {
         let Some(first) = context.take_one(&self.inbox) else { return };
         if let Err(error) = self.serve(first, context) {
-            context.stop();
-            self.events.failed(error);
+            self.fail(error, context);
         }
     }
 }

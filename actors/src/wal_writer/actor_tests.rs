@@ -13,53 +13,61 @@ use castd_storage::wal::{
     create_on, exists, open_on,
 };
 use castd_storage::{ClusterId, LogIndex, MemberId};
-use crossbeam_channel::{Receiver, Sender, bounded};
 use prometheus::Registry;
 use raft::eraftpb::{Entry, HardState};
 
 use super::*;
-use crate::framework::{Driver, MailboxRegistry, Runtime, SendError};
+use crate::framework::{Driver, Inbox, MailboxRegistry, Runtime, SendError, ThreadMailbox};
+use crate::messages::raft_node::RaftCompletion;
+use crate::messages::storage_monitor::{FailureInboxes, FailureReporter};
+use crate::messages::wal_writer::WalMessage;
 
 const IDENTITY: Identity =
     Identity { cluster_id: ClusterId::new(0xc1), member_id: MemberId::new(0x11) };
 const SEGMENT_BYTES: u64 = 1 << 16;
 
-/// Passes the actor's reports on to the test.
+/// The receiving ends of the mailboxes that WalWriter sends to.
 struct Reports {
-    persisted: Sender<u64>,
-    failed: Sender<WalError>,
+    raft: Inbox<RaftCompletion>,
+    failures: FailureInboxes,
 }
 
-impl WalEvents for Reports {
-    fn persisted(&mut self, ready_number: u64) {
-        self.persisted.send(ready_number).unwrap();
+impl Reports {
+    fn take_persisted(&mut self) -> Vec<u64> {
+        let number = |completion| match completion {
+            RaftCompletion::Persisted { ready } => ready,
+            other => panic!("{other:?}"),
+        };
+        self.raft.try_take().unwrap_or_default().into_iter().map(number).collect()
     }
-    fn failed(&mut self, error: WalError) {
-        self.failed.send(error).unwrap();
+
+    fn has_failed(&self) -> bool {
+        self.failures.stops.waiting() > 0
     }
 }
 
-fn reports() -> (Reports, Receiver<u64>, Receiver<WalError>) {
-    let (persisted, persisted_inbox) = bounded(1000);
-    let (failed, failed_inbox) = bounded(1);
-    (Reports { persisted, failed }, persisted_inbox, failed_inbox)
+fn writer(wal: Wal, registry: &Registry) -> (ThreadMailbox<WalMessage>, WalWriter, Reports) {
+    let mailboxes = MailboxRegistry::default();
+    let (mailbox, inbox) = mailboxes.thread_mailbox("wal_writer", 64);
+    let (raft, raft_inbox) = mailboxes.mailbox("raft", 500);
+    let (failures, failure_inboxes) = FailureReporter::new(&mailboxes);
+    let metrics = WalMetrics::new(registry).unwrap();
+    let actor = WalWriter::new(wal, WalEdges { raft, failures }, inbox, metrics);
+    (mailbox, actor, Reports { raft: raft_inbox, failures: failure_inboxes })
 }
 
 struct Running {
-    handle: WalHandle,
+    handle: ThreadMailbox<WalMessage>,
     thread: JoinHandle<()>,
-    persisted: Receiver<u64>,
-    failed: Receiver<WalError>,
+    reports: Reports,
     registry: Registry,
 }
 
 fn start(wal: Wal) -> Running {
-    let (reports, persisted, failed) = reports();
     let registry = Registry::new();
-    let metrics = WalMetrics::new(&registry).unwrap();
-    let (handle, actor) = writer(wal, &MailboxRegistry::default(), 64, reports, metrics);
+    let (handle, actor, reports) = writer(wal, &registry);
     let thread = Runtime::default().spawn_on_thread("wal-writer", actor).unwrap();
-    Running { handle, thread, persisted, failed, registry }
+    Running { handle, thread, reports, registry }
 }
 
 fn options_in(dir: &Path) -> WalOptions {
@@ -97,7 +105,7 @@ fn thread_reports_requests_in_order_and_log_survives() {
     let temp = tempfile::tempdir().unwrap();
     let wal = create(&RealDisk::default(), options_in(temp.path()), IDENTITY).unwrap();
     assert!(exists(&options_in(temp.path()).dir).unwrap());
-    let running = start(wal);
+    let mut running = start(wal);
     for index in 1..=300 {
         running.handle.send_blocking(request(index));
         if index % 100 == 0 {
@@ -106,10 +114,10 @@ fn thread_reports_requests_in_order_and_log_survives() {
     }
     running.handle.send_blocking(WalMessage::Stop);
     running.thread.join().unwrap();
-    let persisted: Vec<u64> = running.persisted.try_iter().collect();
+    let persisted = running.reports.take_persisted();
     assert!(persisted.is_sorted());
     assert_eq!(persisted.last(), Some(&300));
-    assert!(running.failed.is_empty());
+    assert!(!running.reports.has_failed());
 
     let families = running.registry.gather();
     let fsyncs = families.iter().find(|f| f.name() == "etcd_disk_wal_fsync_duration_seconds");
@@ -126,10 +134,7 @@ fn thread_reports_requests_in_order_and_log_survives() {
 #[test]
 fn turn_handles_one_group_without_a_thread() {
     let disk = SimDisk::new();
-    let (events, persisted, failed) = reports();
-    let metrics = WalMetrics::new(&Registry::new()).unwrap();
-    let mailboxes = MailboxRegistry::default();
-    let (handle, actor) = writer(create_simulated(&disk), &mailboxes, 64, events, metrics);
+    let (handle, actor, mut reports) = writer(create_simulated(&disk), &Registry::new());
     let mut driver = Driver::new(actor, &Runtime::default());
     for index in 1..=3 {
         handle.send_blocking(request(index));
@@ -137,14 +142,11 @@ fn turn_handles_one_group_without_a_thread() {
     let syncs = disk.syncs_and_writes().syncs;
     driver.turn(Waker::noop());
     assert_eq!(disk.syncs_and_writes().syncs, syncs + 1);
-    let mailbox = &mailboxes.all()[0];
-    assert_eq!((mailbox.name.as_str(), mailbox.capacity), ("wal_writer", 64));
-    assert_eq!((mailbox.taken(), mailbox.batches()), (3, 1));
-    assert_eq!(persisted.try_iter().collect::<Vec<_>>(), [3]);
+    assert_eq!(reports.take_persisted(), [3]);
     handle.send_blocking(WalMessage::Stop);
     handle.send_blocking(request(4));
     driver.turn(Waker::noop());
-    assert!(driver.is_stopped() && failed.is_empty());
+    assert!(driver.is_stopped() && !reports.has_failed());
     drop(driver);
     disk.crash(1);
     let options = options_in(Path::new("/member"));
@@ -160,9 +162,7 @@ fn large_entries_share_a_sync_after_a_costly_sync_and_survive_any_power_cut() {
         let options = || WalOptions { segment_bytes: 8 << 20, ..options_in(Path::new("/member")) };
         let wal =
             create_on(Arc::new(disk.clone()), options(), IDENTITY, allocate_directly).unwrap();
-        let (events, persisted, failed) = reports();
-        let metrics = WalMetrics::new(&Registry::new()).unwrap();
-        let (handle, mut actor) = writer(wal, &MailboxRegistry::default(), 64, events, metrics);
+        let (handle, mut actor, mut reports) = writer(wal, &Registry::new());
         actor.last_sync_time = Duration::from_secs(600);
         for index in 1..=3 {
             handle.send_blocking(sized_request(index, 1 << 20));
@@ -172,12 +172,12 @@ fn large_entries_share_a_sync_after_a_costly_sync_and_survive_any_power_cut() {
         disk.crash(operations);
         let (_, recovered) =
             open_on(Arc::new(disk), options(), LogIndex::ZERO, allocate_directly).unwrap();
-        if failed.is_empty() {
-            assert_eq!(persisted.try_iter().collect::<Vec<_>>(), [3]);
+        if !reports.has_failed() {
+            assert_eq!(reports.take_persisted(), [3]);
             assert_eq!(indexes(&recovered), [1, 2, 3]);
             break;
         }
-        assert!(persisted.is_empty());
+        assert!(reports.take_persisted().is_empty());
         assert!([1, 2, 3].starts_with(&indexes(&recovered)));
     }
 }
@@ -185,12 +185,12 @@ fn large_entries_share_a_sync_after_a_costly_sync_and_survive_any_power_cut() {
 #[test]
 fn thread_reports_first_failure_and_ends() {
     let disk = SimDisk::default();
-    let running = start(create_simulated(&disk));
+    let mut running = start(create_simulated(&disk));
     disk.fail_after(0);
     running.handle.send_blocking(request(1));
     running.thread.join().unwrap();
-    assert!(matches!(running.failed.recv().unwrap(), WalError::Io { .. }));
-    assert!(running.persisted.is_empty(), "nothing was written");
+    assert!(running.reports.has_failed());
+    assert!(running.reports.take_persisted().is_empty(), "nothing was written");
     assert!(matches!(running.handle.try_send(request(2)), Err(SendError::Closed(_))));
 }
 

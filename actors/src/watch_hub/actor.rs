@@ -23,12 +23,14 @@ use super::metrics::{HubMetrics, RevisionTimes};
 use super::pace::Pace;
 use super::store_read::{StoreEvents, StoreRead};
 use super::stream::RequiredRoom;
-use super::{Chunk, HubMessage, LaggingWatchers, STREAM_CAPACITY_CHUNKS, StreamId};
-use crate::actor_system::Budgets;
 use crate::framework::{
     Actor, Context, Inbox, KeptViews, Published, UnsentBytes, panic_text, run_blocking,
 };
-use crate::storage_monitor::FailureReporter;
+use crate::messages::budgets::Budgets;
+use crate::messages::storage_monitor::FailureReporter;
+use crate::messages::watch_hub::{
+    Chunk, HubMessage, LaggingWatchers, STREAM_CAPACITY_CHUNKS, StreamId,
+};
 
 /// Limits how many chunks of responses a shard sends before it yields; see [`Pace`]. Serving one
 /// stream once is called a *turn*. A turn costs 1, or more if it reads the store. The shard yields

@@ -22,9 +22,8 @@ use super::store_read::{StoreEvents, StoreRead};
 use super::stream::{RequiredRoom, Stream, WatcherGroup};
 use super::views::Views;
 use super::watched_range::WatchedRanges;
-use super::{Chunk, StreamId};
 use crate::framework::{KeptViews, UnsentBytes};
-use crate::mvcc::EventBatch;
+use crate::messages::watch_hub::{Chunk, EventBatch, StreamId};
 
 /// Each request of a batch may examine [`HubSettings::look_ahead_records`] / n records, where n is
 /// the number of requests. n is capped at this constant, so that each request can examine enough

@@ -6,8 +6,8 @@
 //! concatenation of its fields.
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use castd_proto::etcdserverpb::{ResponseHeader, WatchResponse};
@@ -19,8 +19,10 @@ use castd_storage::prefix::KeyPrefix;
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-use super::{Chunk, DeferredEvents, EventCounts, PREFIX_BYTES, ViewSlot};
 use crate::framework::UnsentBytes;
+use crate::messages::watch_hub::{
+    Chunk, DeferredEvents, EventBlock, EventCounts, PREFIX_BYTES, ViewSlot,
+};
 
 /// Usual size of a chunk: about one HTTP/2 frame.
 pub(super) const CHUNK_BYTES: usize = 16 * 1024;
@@ -100,28 +102,7 @@ const EVENTS_TAG: u8 = 11 << 3 | 2;
 /// The compression flag of an uncompressed gRPC message.
 const UNCOMPRESSED: u8 = 0;
 
-/// The records of one batch and their encoded events, shared by all shards.
-#[derive(Debug)]
-pub struct EventBlock {
-    /// The records, in the order of their revisions.
-    pub records: Vec<Record>,
-    /// The event of each record, without `prev_kv`.
-    plain: Box<[OnceLock<Bytes>]>,
-    /// The event of each record, with `prev_kv`. An element is `None` if the previous key-value
-    /// pair could not be copied; see [`Self::with_prev_kv`].
-    with_prev_kv: Box<[OnceLock<Option<Bytes>>]>,
-    /// Approximate total size of the previous key-value pairs that were copied into `with_prev_kv`.
-    copied_bytes: AtomicUsize,
-}
-
 impl EventBlock {
-    /// Creates a block from these records. Their events are encoded on first use.
-    pub fn new(records: Vec<Record>) -> Self {
-        let plain = records.iter().map(|_| OnceLock::new()).collect();
-        let with_prev_kv = records.iter().map(|_| OnceLock::new()).collect();
-        Self { plain, with_prev_kv, records, copied_bytes: AtomicUsize::new(0) }
-    }
-
     /// The encoded event of the record at `index`, without `prev_kv`.
     pub(super) fn plain(&self, index: usize) -> Bytes {
         self.plain[index].get_or_init(|| encode_event(&self.records[index], None)).clone()

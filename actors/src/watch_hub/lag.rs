@@ -3,32 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_storage::KeyRange;
-
-use super::StreamId;
 use super::core::HubCore;
 use super::stream::WatcherGroup;
-
-/// Maximum number of streams in a report.
-pub(super) const LAGGING_MAX: usize = 20;
-
-/// Reports how far the watchers of one stream are behind.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LaggingWatchers {
-    /// The name of the stream's client.
-    pub client: Arc<str>,
-    /// The key range that the slowest watcher watches.
-    pub range: KeyRange,
-    /// Number of the stream's watchers that have unsent events.
-    pub watchers: usize,
-    /// Number of revisions that the slowest watcher is behind.
-    pub revisions: i64,
-    /// Age of the slowest watcher's oldest unsent revision, measured from its arrival at the hub.
-    pub age: Duration,
-    /// True if the stream waits for its client to read, or for a disk read. False if the stream
-    /// only waits while the hub serves other streams.
-    pub is_blocked: bool,
-}
+use crate::messages::watch_hub::{LAGGING_MAX, LaggingWatchers, StreamId};
 
 impl HubCore {
     /// Reports the streams that are furthest behind, the slowest first. `describe(stream,

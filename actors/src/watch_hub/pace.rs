@@ -8,30 +8,15 @@
 //! have taken these chunks. Events that arrive during the wait are sent together, which takes fewer
 //! writes.
 
-use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::runtime::Handle;
+
+use crate::messages::watch_hub::ReaderThread;
 
 /// Maximum time that a shard waits for the reader threads to take the chunks that it has sent. The
 /// limit keeps events flowing even when a thread is busy with requests.
 const WAIT_MAX: Duration = Duration::from_millis(3);
-
-/// The thread that reads a stream's chunks.
-#[derive(Clone, Debug)]
-pub struct ReaderThread {
-    id: ThreadId,
-    runtime: Handle,
-}
-
-impl ReaderThread {
-    /// The calling thread. `None` outside a tokio runtime, as in the simulator.
-    pub(super) fn current() -> Option<Self> {
-        let runtime = Handle::try_current().ok()?;
-        Some(Self { id: thread::current().id(), runtime })
-    }
-}
 
 /// Tracks which threads were sent chunks since the shard last paused, so that the shard can wait
 /// for these threads. The time between two pauses is called a *round*.
@@ -84,7 +69,9 @@ impl Pace {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+    use std::sync::atomic::AtomicUsize;
+    use std::sync::atomic::Ordering::Relaxed;
+    use std::thread;
 
     use super::*;
 

@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 use super::core::{HubCore, Outbox, to_u32};
 use super::options::WatchOptions;
 use super::stream::{GroupKey, ProgressRequests, StartKey, Watcher, WatcherGroup, WatcherPosition};
-use super::{CreatedRevision, StreamId, StreamRequest};
+use crate::messages::watch_hub::{CreatedRevision, StreamId, StreamRequest};
 
 /// The watch id of a response that belongs to no watcher: a response for the whole stream, or the
 /// refusal of a create request.

@@ -9,7 +9,7 @@
 
 use std::collections::VecDeque;
 
-use super::StreamId;
+use crate::messages::watch_hub::StreamId;
 
 /// Cost of serving a stream once if that requires a read from the store. Without such a read, the
 /// cost is 1. The costs determine how the shard's time is divided between the run queues.

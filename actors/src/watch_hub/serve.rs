@@ -9,13 +9,13 @@ use castd_storage::block_file::{NoWait, NotInMemory};
 use castd_storage::mvcc::View;
 use castd_storage::{InjectedFault, is_injected};
 
-use super::ViewSlot;
 use super::core::{HubCore, Outbox, to_u32};
 use super::encode::{ChunkBuilder, ChunkSize, FoundEvents, Layout};
 use super::requests::NO_WATCHER;
 use super::run_queue::{QueueKind, ScheduledStream, UNSYNCED_TURN_COST};
 use super::store_read::StoreRead;
 use super::stream::{Delivery, ProgressRequests, RequiredRoom, Watcher, WatcherPosition};
+use crate::messages::watch_hub::ViewSlot;
 
 /// Maximum number of watcher groups that the hub visits to fill one chunk. The limit is reached
 /// only if the groups have no matching events, because otherwise the chunk is full first.

@@ -8,12 +8,12 @@ use castd_storage::block_file::WaitPolicy;
 use castd_storage::mvcc::{EventFilter, PieceLimits, View};
 use castd_storage::{InjectedFault, KeyRange, is_injected};
 
-use super::ViewSlot;
 use super::encode::{
     COPIED_BYTES_MAX, ChunkSize, EncodedEvents, encode_event, encode_event_with_prev_kv,
 };
 use super::options::WatchOptions;
 use crate::framework::UnsentBytes;
+use crate::messages::watch_hub::ViewSlot;
 
 /// A request to read the next events of an unsynced watcher group from the store.
 #[derive(Debug)]

@@ -5,12 +5,12 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use smallvec::SmallVec;
 
-use super::StreamId;
 use super::encode::{ChunkBuilder, EncodedEvents};
 use super::notify::Round;
 use super::options::WatchOptions;
 use super::run_queue::QueueKind;
 use super::store_read::StoreEvents;
+use crate::messages::watch_hub::StreamId;
 
 /// How much free space a stream's channel must have before the next chunk (a batch of responses) is
 /// sent.

@@ -34,9 +34,11 @@ use super::options::WatchOptions;
 use super::recent_reads::RecentReads;
 use super::store_read::{StoreEvents, StoreRead};
 use super::stream::RequiredRoom;
-use super::{Chunk, DeferredEvents, HubMetrics, HubSettings, StreamId, StreamRequest, ViewSlot};
+use super::{HubMetrics, HubSettings};
 use crate::framework::{KeptViews, UnsentBytes};
-use crate::mvcc::EventBatch;
+use crate::messages::watch_hub::{
+    Chunk, DeferredEvents, EventBatch, StreamId, StreamRequest, ViewSlot,
+};
 
 /// Size above which responses to watchers with `fragment` are split.
 const FRAGMENT_BYTES: usize = 1000;

@@ -7,34 +7,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use castd_storage::mvcc::View;
-use parking_lot::Mutex;
 
 use crate::framework::{KeptView, KeptViews};
-
-/// Has the newest view with the events of certain revisions. Events that wait for a client refer to
-/// a slot instead of a view, so that the shard can replace or drop the view meanwhile.
-#[derive(Clone, Debug)]
-pub struct ViewSlot(Arc<Mutex<Option<Arc<View>>>>);
-
-impl ViewSlot {
-    pub(super) fn new(view: Arc<View>) -> Self {
-        Self(Arc::new(Mutex::new(Some(view))))
-    }
-
-    /// The view; `None` if it has expired after a compaction.
-    pub fn get(&self) -> Option<Arc<View>> {
-        self.0.lock().clone()
-    }
-
-    fn set(&self, view: Option<Arc<View>>) {
-        // The previous view is freed outside the lock.
-        let _previous = std::mem::replace(&mut *self.0.lock(), view);
-    }
-
-    fn has_other_holders(&self) -> bool {
-        Arc::strong_count(&self.0) > 1
-    }
-}
+use crate::messages::watch_hub::ViewSlot;
 
 /// The last view before a compaction began to free records.
 #[derive(Debug)]

@@ -12,11 +12,12 @@ use castd_storage::prefix::KeyPrefix;
 use castd_storage::{KeyRange, Revision};
 use smallvec::SmallVec;
 
-use super::encode::{ChunkSize, EncodedEvents, EventBlock, FoundEvents, RESPONSE_EVENTS_BYTES};
+use super::encode::{ChunkSize, EncodedEvents, FoundEvents, RESPONSE_EVENTS_BYTES};
 use super::options::WatchOptions;
 use super::paged_slab::PagedSlab;
 use super::range_index::RangeIndex;
 use crate::framework::UnsentBytes;
+use crate::messages::watch_hub::EventBlock;
 
 /// Memory that a logged event uses in addition to its encoded bytes.
 const EVENT_OVERHEAD_BYTES: usize = 96;

@@ -1,9 +1,8 @@
 //! Requests of clients, and how a member serves them: as its gRPC services do.
 
 use castd_actors::actor_system::ActorSystem;
-use castd_actors::cluster_monitor::InitialCheckError;
-use castd_actors::watch_hub::StreamRequest;
-use castd_actors::watch_hub::{Chunk, WatchStreamHandle};
+use castd_actors::messages::cluster_monitor::InitialCheckError;
+use castd_actors::messages::watch_hub::{Chunk, StreamRequest, WatchStreamHandle};
 use castd_proto::castdpb::Answer;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};

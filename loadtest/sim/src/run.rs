@@ -4,10 +4,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use castd_actors::actor_system::Budgets;
 use castd_actors::compactor::AutoCompaction;
+use castd_actors::messages::budgets::{Budgets, RaftBudgets};
 use castd_actors::mvcc::CheckpointPolicy;
-use castd_actors::raft_node::RaftBudgets;
 use castd_check::{CheckReport, Problem, Recording, Tally, check_recording};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

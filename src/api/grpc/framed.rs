@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::vec;
 
 use bytes::Bytes;
-use castd_actors::watch_hub::Chunk;
+use castd_actors::messages::watch_hub::Chunk;
 use castd_storage::Error;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt, TryStreamExt};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use castd_actors::watch_hub::Chunk;
+use castd_actors::messages::watch_hub::Chunk;
 use castd_common::go::with_go_text;
 use futures_util::future::{BoxFuture, Either, Map, pending, ready};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};

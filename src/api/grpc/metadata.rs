@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_actors::watch_hub::CreatedRevision;
+use castd_actors::messages::watch_hub::CreatedRevision;
 use castd_storage::auth::Secret;
 use castd_storage::{Error, MemberId};
 use http::header::USER_AGENT;

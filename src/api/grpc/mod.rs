@@ -39,7 +39,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use castd_actors::watch_hub::Chunk;
+use castd_actors::messages::watch_hub::Chunk;
 use castd_proto::etcdserverpb::RangeRequest;
 use castd_storage::Code;
 use futures_util::future::BoxFuture;

@@ -4,7 +4,7 @@ use axum::Router;
 use axum::extract::{Query, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
-use castd_actors::cluster_monitor::Quarantine;
+use castd_actors::messages::cluster_monitor::Quarantine;
 use castd_proto::etcdserverpb::AlarmType;
 use castd_storage::Error;
 use http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};

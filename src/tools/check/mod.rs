@@ -6,14 +6,13 @@ mod hashes;
 mod memory;
 
 use std::fmt;
-use std::io;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use castd_actors::actor_system::data_dir::{MemberFiles, OpenError};
-use castd_actors::cluster_monitor::Quarantine;
+use castd_actors::messages::cluster_monitor::Quarantine;
 use castd_actors::peer_transport::Dialer;
 use castd_client::ClientOptions;
 use castd_common::cli::human_bytes;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use castd_actors::actor_system::data_dir::Opened;
-use castd_actors::cluster_monitor::Quarantine;
+use castd_actors::messages::cluster_monitor::Quarantine;
 use castd_common::cli::{Failure, Progress, human_bytes};
 use castd_common::os::sync_parent;
 use castd_common::outln;

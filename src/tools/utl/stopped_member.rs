@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use castd_actors::actor_system::data_dir::{Opened, open_stopped};
-use castd_actors::cluster_monitor::Quarantine;
+use castd_actors::messages::cluster_monitor::Quarantine;
 use castd_common::cli::{Failure, Progress, non_empty};
 use castd_common::outln;
 use castd_storage::damage::WAYS_OUT;

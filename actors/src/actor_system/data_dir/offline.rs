@@ -17,7 +17,8 @@ use raft::{GetEntriesContext, Storage};
 use super::create::write_checkpoint;
 use super::directories::{OpenError, RealDataDir};
 use super::open::{InitialState, Opened, open};
-use crate::apply_loop::{ApplyCore, Committed, CommittedEntry};
+use crate::apply_loop::ApplyCore;
+use crate::messages::apply_loop::{Committed, CommittedEntry};
 
 /// Number of entries that are applied in one batch.
 const BATCH_ENTRIES: usize = 1000;

@@ -6,6 +6,8 @@ use castd_proto::etcdserverpb::LeaseCheckpoint;
 use proptest::prelude::*;
 
 use super::*;
+use crate::lease_manager::core::KeepAliveOutcome;
+use crate::messages::lease_manager::LeaseDeadline;
 
 const NONE: [i64; 0] = [];
 

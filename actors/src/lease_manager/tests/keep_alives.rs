@@ -3,6 +3,7 @@
 use castd_storage::Error;
 
 use super::*;
+use crate::messages::lease_manager::STILL_WAITING;
 
 const LEADER: Role = Role::Leader(Term::new(1));
 const FOLLOWER: Role = Role::Follower(MemberId::new(7));

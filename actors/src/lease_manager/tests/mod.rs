@@ -8,6 +8,7 @@ mod keep_alives;
 use castd_storage::mvcc::{LeaseChange, LeaseMeta};
 use castd_storage::{MemberId, Term};
 
+use super::keep_alives::{Action, Arrival, Effects, KeepAliveQueue, Role};
 use super::*;
 
 fn granted(id: i64, ttl_s: i64) -> LeaseChange {

@@ -12,9 +12,8 @@ use castd_proto::castdpb::{
 };
 use castd_storage::mvcc::View;
 use castd_storage::{ClusterId, Error, EtcdVersion, MemberId, Term};
-use futures_util::Stream;
 use futures_util::future::BoxFuture;
-use futures_util::stream;
+use futures_util::{Stream, stream};
 use prost::Message as _;
 use raft::eraftpb::Message;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -27,9 +26,11 @@ use tower::util::MapRequestLayer;
 use super::arrivals::Arrivals;
 use super::snapshot_parts::PartReceiver;
 use crate::framework::{Mailbox, Published};
+use crate::messages::peer_transport::PeerStatus;
+use crate::messages::raft_node::{RaftInbound, SnapshotHold};
 use crate::peer_transport::link::queue::count_appends;
 use crate::peer_transport::link::stall::REPORT_INTERVAL;
-use crate::peer_transport::messages::{CallerEvent, CallerStream, Notice, PeerMessage, PeerStatus};
+use crate::peer_transport::messages::{CallerEvent, CallerStream, LinkMessage, Notice};
 use crate::peer_transport::metrics::{CallerMetrics, PeerMetrics};
 use crate::peer_transport::settings::{FRAME_BYTES_MAX, PeerSettings};
 use crate::peer_transport::snapshot::receiver::IncomingSnapshot;
@@ -37,7 +38,6 @@ use crate::peer_transport::wire::{
     Refusal, StreamOption, check_call, claimed_ids, claimed_key_budget, claimed_urls, is_valid,
     to_answer,
 };
-use crate::raft_node::{RaftInbound, SnapshotHold};
 
 /// Maximum number of callback requests that can be queued on one stream. Such a request asks the
 /// peer to open a connection to this member. Each of a link's three lanes needs one such
@@ -62,11 +62,11 @@ pub trait QuestionHandler: Send + Sync + 'static {
 
 /// The mailboxes that [`PeerService`] sends to, and the states that it reads.
 #[derive(Clone)]
-pub struct ServiceEdges {
+pub(crate) struct ServiceEdges {
     /// Receives the raft messages. A full mailbox blocks the sending members.
     pub raft: Mailbox<RaftInbound>,
     /// PeerTransport's mailbox. The service reports incoming calls and streams to it.
-    pub transport: Mailbox<PeerMessage>,
+    pub transport: Mailbox<LinkMessage>,
     /// The latest published state of the store. The service reads the membership and the applied
     /// index from it.
     pub view: Published<View>,
@@ -105,7 +105,7 @@ type DeliveredStream = Pin<Box<dyn Stream<Item = Result<Delivered, Status>> + Se
 
 impl PeerService {
     /// Creates the service for the member whose ids are in `settings`.
-    pub fn new(settings: PeerSettings, edges: ServiceEdges, metrics: PeerMetrics) -> Self {
+    pub(crate) fn new(settings: PeerSettings, edges: ServiceEdges, metrics: PeerMetrics) -> Self {
         let snapshot = Semaphore::new(1);
         let snapshot_term = watch::Sender::new(Term::ZERO);
         let snapshot_parts = PartReceiver::default();
@@ -168,7 +168,7 @@ impl Inner {
     pub(crate) fn notify(&self, notice: Notice) {
         // The notice is lost if PeerTransport's mailbox is full. The peer's next call causes
         // another notice.
-        let _ = self.edges.transport.try_send(PeerMessage::Notice(notice));
+        let _ = self.edges.transport.try_send(LinkMessage::Notice(notice));
     }
 
     /// Refuses further messages of a member that was removed since it opened its stream.
@@ -241,7 +241,7 @@ impl IncomingParcels {
 /// It ends when the peer's stream ends.
 struct Responses {
     from: MemberId,
-    transport: Mailbox<PeerMessage>,
+    transport: Mailbox<LinkMessage>,
     /// The acknowledgements that the caller has asked for. Polling this stream also passes the
     /// caller's messages to raft.
     answers: DeliveredStream,

@@ -17,13 +17,14 @@ use tonic::transport::Channel;
 
 use super::callback::Callbacks;
 use super::channel;
+use crate::messages::peer_transport::Lane;
 use crate::peer_transport::ask::AskError;
 use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::connect::ways::{Attempt, Way};
 use crate::peer_transport::link::context::{
     CALLS_MAX, LinkContext, PendingQuestion, next_question,
 };
-use crate::peer_transport::link::queue::{Batch, Lane, LaneReceiver, count_appends};
+use crate::peer_transport::link::queue::{Batch, LaneReceiver, count_appends};
 use crate::peer_transport::link::stall::{PADDING, REPORT_INTERVAL, Stall, StallDetector};
 use crate::peer_transport::wire::{CallMetadata, StreamOption, from_answer_to};
 

@@ -16,8 +16,9 @@ use tokio_stream::wrappers::WatchStream;
 
 use super::context::{CALLS_MAX, LinkContext, LossReporter, PendingQuestion};
 use super::message_lane::MessageLane;
-use super::queue::{BULK_QUEUE, Lane, LaneReceiver, LaneSender, URGENT_QUEUE, lane_queue};
+use super::queue::{BULK_QUEUE, LaneReceiver, LaneSender, URGENT_QUEUE, lane_queue};
 use crate::framework::Publisher;
+use crate::messages::peer_transport::Lane;
 use crate::peer_transport::metrics::LinkMetrics;
 use crate::peer_transport::rafthttp::OutgoingStreams;
 use crate::peer_transport::snapshot::lane::{OutgoingSnapshot, SnapshotLane, SnapshotSource};

@@ -2,7 +2,8 @@
 //! about lost messages, and [`PendingQuestion`], a request that waits for the peer's answer.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use castd_proto::castdpb::{Answer, Question};
@@ -13,13 +14,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tonic::service::Routes;
 
 use crate::framework::{Mailbox, Published, timer_now};
+use crate::messages::peer_transport::PeerStatus;
+use crate::messages::raft_node::RaftInbound;
 use crate::peer_transport::ask::AskError;
-use crate::peer_transport::messages::{Notice, PeerMessage, PeerStatus};
+use crate::peer_transport::messages::{LinkMessage, Notice};
 use crate::peer_transport::metrics::{LinkMetrics, PeerMetrics};
 use crate::peer_transport::settings::PeerSettings;
 use crate::peer_transport::snapshot::pace::PaceRequest;
 use crate::peer_transport::wire::CallMetadata;
-use crate::raft_node::RaftInbound;
 
 /// Maximum number of questions (requests to the peer) in flight on a link. The limit exceeds the
 /// number of lease keep-alive batches that a follower can forward within one request timeout. So
@@ -52,7 +54,7 @@ pub(crate) struct LinkContext {
     /// The mailbox of the snapshot rate limiter in PeerTransport. Before each piece of a snapshot,
     /// the snapshot lane asks how long it must wait.
     pub(crate) snapshot_pace: Mailbox<PaceRequest>,
-    pub(crate) transport: Mailbox<PeerMessage>,
+    pub(crate) transport: Mailbox<LinkMessage>,
     /// The latest term in which this member was the leader or followed a leader.
     pub(crate) term: Published<Term>,
     /// Number of times that the urgent lane has received nothing for too long; used only with
@@ -69,7 +71,7 @@ impl LinkContext {
     /// Sends an event of this link to PeerTransport.
     pub(crate) async fn notify(&self, notice: Notice) {
         // Fails only if PeerTransport has stopped, and the link will stop too.
-        let _ = self.transport.send(PeerMessage::Notice(notice)).await;
+        let _ = self.transport.send(LinkMessage::Notice(notice)).await;
     }
 }
 

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use castd_storage::Term;
 
-use super::queue::Lane;
+use crate::messages::peer_transport::Lane;
 use crate::peer_transport::messages::Protocol;
 
 /// The states of a link's urgent lane and bulk lane.

@@ -12,8 +12,9 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::context::{LinkContext, PendingQuestion, next_question};
-use super::queue::{Lane, LaneReceiver};
+use super::queue::LaneReceiver;
 use crate::framework::{Throttle, timer_now};
+use crate::messages::peer_transport::Lane;
 use crate::peer_transport::connect::connector::{Connection, Connector, DialFailure};
 use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::connect::ways::{Attempt, Ending, Outage, Way};

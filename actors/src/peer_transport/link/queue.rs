@@ -22,46 +22,6 @@ pub(crate) const PARCEL_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of raft messages that are sent as one batch (a parcel).
 const PARCEL_MESSAGES_MAX: usize = 1024;
 
-/// A class of raft messages with its own queue and connection, so that large messages never delay
-/// urgent messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Lane {
-    /// Heartbeats, elections, read indexes, and their responses. These messages are small, and are
-    /// useless if they arrive late.
-    Urgent,
-    /// Entries and their acknowledgements.
-    Bulk,
-    /// Snapshots.
-    Snapshot,
-}
-
-impl Lane {
-    /// The lane of a message type; `None` for messages that raft only sends to itself.
-    pub fn of(kind: MessageType) -> Option<Self> {
-        match kind {
-            MessageType::MsgAppend | MessageType::MsgAppendResponse | MessageType::MsgPropose => {
-                Some(Self::Bulk)
-            }
-            MessageType::MsgSnapshot => Some(Self::Snapshot),
-            MessageType::MsgHeartbeat
-            | MessageType::MsgHeartbeatResponse
-            | MessageType::MsgRequestVote
-            | MessageType::MsgRequestVoteResponse
-            | MessageType::MsgRequestPreVote
-            | MessageType::MsgRequestPreVoteResponse
-            | MessageType::MsgTimeoutNow
-            | MessageType::MsgReadIndex
-            | MessageType::MsgReadIndexResp => Some(Self::Urgent),
-            MessageType::MsgHup
-            | MessageType::MsgBeat
-            | MessageType::MsgUnreachable
-            | MessageType::MsgSnapStatus
-            | MessageType::MsgTransferLeader
-            | MessageType::MsgCheckQuorum => None,
-        }
-    }
-}
-
 /// Number of `MsgAppend` messages.
 pub(crate) fn count_appends(messages: &[Message]) -> u64 {
     messages.iter().filter(|message| message.msg_type() == MessageType::MsgAppend).count() as u64
@@ -262,6 +222,7 @@ mod tests {
     use raft::eraftpb::Entry;
 
     use super::*;
+    use crate::messages::peer_transport::Lane;
 
     const TIMEOUT: Duration = Duration::from_secs(7);
 

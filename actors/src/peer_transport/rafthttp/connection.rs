@@ -22,10 +22,11 @@ use super::protocol::{
     CASTD_VERSION_HEADER, PROBING_PATH, VERSION, add_headers, check_peer, failure, request, text,
 };
 use super::questions;
+use crate::messages::peer_transport::Lane;
 use crate::peer_transport::connect::dialer::{HttpConnection, Timeouts, collect, within};
 use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::link::context::{CALLS_MAX, LinkContext, PendingQuestion};
-use crate::peer_transport::link::queue::{Lane, LaneReceiver, count_appends};
+use crate::peer_transport::link::queue::{LaneReceiver, count_appends};
 use crate::peer_transport::link::stall::PADDING;
 
 /// Pause before a stream is requested again from a peer that does not know this member yet.

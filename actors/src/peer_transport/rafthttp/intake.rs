@@ -8,12 +8,12 @@ use raft::eraftpb::{Message, MessageType};
 use tokio::time::timeout;
 
 use crate::framework::{Mailbox, Published};
+use crate::messages::peer_transport::PeerStatus;
+use crate::messages::raft_node::RaftInbound;
 use crate::peer_transport::link::queue::count_appends;
-use crate::peer_transport::messages::PeerStatus;
 use crate::peer_transport::metrics::CallerMetrics;
 use crate::peer_transport::settings::PeerSettings;
 use crate::peer_transport::wire::is_valid;
-use crate::raft_node::RaftInbound;
 
 /// Checks the incoming messages of one peer, and passes them to raft.
 pub(in crate::peer_transport) struct Intake<'a> {

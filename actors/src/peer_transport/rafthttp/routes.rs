@@ -34,7 +34,7 @@ use super::protocol::{
 use super::questions::{LeaseInternalRequest, LeaseInternalResponse, peer_error};
 use crate::peer_transport::grpc::http1_routes::{Failure, bad_request};
 use crate::peer_transport::grpc::service::{Inner, PeerService};
-use crate::peer_transport::messages::{EtcdStream, Notice, PeerMessage};
+use crate::peer_transport::messages::{EtcdStream, LinkMessage, Notice};
 use crate::peer_transport::snapshot::receiver::{Format, IncomingSnapshot};
 use crate::peer_transport::wire::{Refusal, claimed_key_budget, split_urls};
 
@@ -128,7 +128,7 @@ async fn stream(service: PeerService, headers: HeaderMap, kind: StreamKind) -> R
         let (body, pieces) = mpsc::channel(1);
         let key_budget = claimed_key_budget(&headers);
         let stream = EtcdStream { from, urls, program, key_budget, kind, body };
-        let opened = PeerMessage::EtcdStream(stream);
+        let opened = LinkMessage::EtcdStream(stream);
         service.inner.edges.transport.send(opened).await.map_err(|_| peer_error(Error::Stopped))?;
         let pieces = ReceiverStream::new(pieces).map(Ok::<_, Infallible>);
         Ok(([UNBUFFERED], Body::from_stream(pieces)))

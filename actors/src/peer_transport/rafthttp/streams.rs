@@ -11,8 +11,9 @@ use raft::eraftpb::MessageType;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+use crate::messages::peer_transport::Lane;
 use crate::peer_transport::link::queue::{
-    BULK_QUEUE, Lane, LaneReceiver, LaneSender, count_appends, lane_queue,
+    BULK_QUEUE, LaneReceiver, LaneSender, count_appends, lane_queue,
 };
 use crate::peer_transport::metrics::LinkMetrics;
 use crate::peer_transport::settings::PeerSettings;

@@ -3,7 +3,8 @@
 //! A separate thread encodes the state piece by piece. Only a few pieces are buffered, so the
 //! thread runs no faster than the network.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -24,14 +25,14 @@ use tonic::Code;
 use super::connection::{CastdConnection, EtcdConnection};
 use super::pace::PaceRequest;
 use crate::framework::{Mailbox, SendError, timer_now};
-use crate::mvcc::MvccHandle;
+use crate::messages::mvcc::MvccHandle;
+use crate::messages::raft_node::RaftInbound;
+use crate::messages::storage_monitor::FailureReporter;
 use crate::peer_transport::connect::connector::{Connection, Connector};
 use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::connect::ways::Ending;
 use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::rafthttp::post_snapshot;
-use crate::raft_node::RaftInbound;
-use crate::storage_monitor::FailureReporter;
 
 /// A snapshot is sent in pieces of this size. The pieces are small, so that the rate limit delays
 /// each piece only briefly.

@@ -6,6 +6,7 @@ use tonic::{Code, Request};
 
 use super::super::wire::CallMetadata;
 use super::*;
+use crate::messages::peer_transport::PeerMessage;
 
 #[actix::test]
 async fn calls_from_another_cluster_are_refused() {

@@ -2,6 +2,7 @@
 
 use super::relay::Mode;
 use super::*;
+use crate::messages::peer_transport::PeerMessage;
 
 #[actix::test]
 async fn messages_arrive_in_order_in_each_lane() {

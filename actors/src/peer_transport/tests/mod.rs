@@ -42,9 +42,11 @@ use tonic::transport::Channel;
 use self::network::{Listener, dial, listen};
 use self::relay::{Mode, Relay};
 use super::http2::{STREAM_WINDOW_BYTES, SilenceLimits, SilenceTimeout, called_timeouts};
+use super::messages::{LinkMessage, Notice, Protocol};
 use super::*;
 use crate::framework::{Driver, Inbox, Mailbox, MailboxRegistry, Published, Publisher, Runtime};
-use crate::raft_node::RaftInbound;
+use crate::messages::peer_transport::{PeerMessage, PeerStatus};
+use crate::messages::raft_node::RaftInbound;
 
 const CLUSTER_ID: ClusterId = ClusterId::new(0xc1);
 const OTHER_CLUSTER_ID: ClusterId = ClusterId::new(0xdead);
@@ -125,7 +127,8 @@ impl TestMember {
         let mailboxes = MailboxRegistry::default();
         let (raft, inbound) = mailboxes.mailbox("raft_inbound", 64);
         let (transport, messages) = mailboxes.mailbox("peer_transport", 1024);
-        let (notice_sender, mut notice_inbox) = mailboxes.mailbox("notices", 1024);
+        let view =
+            Publisher::new(Store::default().view(LogIndex::new(1), Term::new(1), Arc::default()));
         let status = Publisher::new(PeerStatus::default());
         let source = Publisher::new(ExportAction::Fail);
         let registry = Registry::new();
@@ -133,26 +136,24 @@ impl TestMember {
         let metrics = PeerMetrics::new(&registry, known_callers.reader()).unwrap();
         let status_reader = status.reader();
         let edges = PeerEdges {
-            raft: raft.clone(),
-            transport: notice_sender.clone(),
+            raft,
             status,
             known_callers,
-            view: Published::new(Store::default().view(
-                LogIndex::new(1),
-                Term::new(1),
-                Arc::default(),
-            )),
+            view: view.reader(),
             snapshots: Arc::new(Source(source.reader())),
         };
+        let parts = PeerParts { settings: settings.clone(), edges, messages, metrics };
+        let mut actor = PeerTransport::new(parts, &mailboxes);
         // A task forwards each notice from the links to the PeerTransport actor, and then sends a
         // copy to the test.
         let (to_test, notices) = mpsc::channel(1024);
-        let to_actor = transport.clone();
+        let (to_actor, forwarded) = mailboxes.mailbox("notices", 1024);
+        let mut notice_inbox = std::mem::replace(&mut actor.link_inbox, forwarded);
         tokio::spawn(async move {
             while let Some(batch) = notice_inbox.next().await {
                 for message in batch {
                     let copy = match &message {
-                        PeerMessage::Notice(notice) => Some(notice.clone()),
+                        LinkMessage::Notice(notice) => Some(notice.clone()),
                         _ => None,
                     };
                     to_actor.send(message).await.unwrap();
@@ -162,23 +163,9 @@ impl TestMember {
                 }
             }
         });
-        let view =
-            Publisher::new(Store::default().view(LogIndex::new(1), Term::new(1), Arc::default()));
         let answer = Publisher::new(Err(Error::NotLeader));
-        let service = PeerService::new(
-            settings.clone(),
-            ServiceEdges {
-                raft,
-                transport: notice_sender,
-                view: view.reader(),
-                status: status_reader.clone(),
-                questions: Arc::new(FixedAnswer(answer.reader())),
-            },
-            metrics.clone(),
-        );
-        let actor = PeerTransport::new(settings.clone(), edges, messages, metrics);
-        let actor =
-            Driver::new(actor.with_service(Some(service.clone())), &Runtime::default()).start();
+        let service = actor.serve(Arc::new(FixedAnswer(answer.reader())));
+        let actor = Driver::new(actor, &Runtime::default()).start();
         let (address, listener) = listen();
         tokio::spawn(serve(listener, service.clone()));
         Self {

@@ -4,6 +4,7 @@ use castd_proto::castdpb::{answer, question};
 
 use super::relay::Mode;
 use super::*;
+use crate::messages::peer_transport::PeerMessage;
 
 fn keep_alive() -> Question {
     let keep_alive = question::KeepAlive { ids: vec![5, 6], accepts_partial: false };

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::raft_node::flow_control::APPEND_WINDOW;
+use crate::messages::raft_node::APPEND_WINDOW;
 use crate::raft_node::settings::RaftSettings;
 use crate::raft_node::tick::Ticks;
 

@@ -10,18 +10,20 @@ use castd_storage::log_entry::encode_request;
 use castd_storage::mvcc::Applied;
 use castd_storage::{EntryId, Error, LogIndex, MemberId, Term};
 use raft::eraftpb::{ConfState, HardState};
-use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
 
-use super::{
-    APPEND_WINDOW, COMMIT_WINDOW, Effects, LogStore, Propose, RaftCompletion, RaftCore,
-    RaftMessage, RaftSettings, ReadReply, Ticks,
+use super::{Effects, LogStore, RaftCore, RaftSettings, Ticks};
+use crate::messages::budgets::RaftBudgets;
+use crate::messages::raft_node::{
+    APPEND_WINDOW, COMMIT_WINDOW, Propose, RaftCompletion, RaftMessage, ReadReply,
 };
-use crate::mvcc::Reply;
+use crate::messages::reply::Reply;
 
 /// The id of the tested member, as the plain integer that raft-rs and protobuf use.
-pub(super) const ME: u64 = 7;
+pub(crate) const ME: u64 = 7;
 
-pub(super) fn settings(applied: u64) -> RaftSettings {
+pub(crate) fn settings(applied: u64) -> RaftSettings {
     RaftSettings {
         member_id: MemberId::new(ME),
         election_ticks: Ticks::new(10),
@@ -34,7 +36,7 @@ pub(super) fn settings(applied: u64) -> RaftSettings {
         run: 1,
         request_timeout_ticks: Ticks::new(50),
         store_handover_ticks: Ticks::new(6000),
-        budgets: crate::raft_node::RaftBudgets::with_backlog(1 << 20),
+        budgets: RaftBudgets::with_backlog(1 << 20),
         read_retry_ticks: Ticks::new(5),
         seed: 1,
     }

@@ -21,24 +21,53 @@ mod peer_rules;
 mod release;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{AlarmType, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
-pub use peer_rules::PeerRules;
-pub use release::{Difference, EtcdRelease, Program};
-
 use crate::auth::{Access, Caller};
 use crate::cluster::ClusterState;
+use crate::log_entry::introduced_in;
 use crate::mvcc::check_txn_access;
 use crate::rules::{has_put, puts_deleted_key};
 use crate::{Error, EtcdVersion, MemberId};
+
+pub use peer_rules::PeerRules;
+pub use release::{Difference, EtcdRelease, Program};
 
 /// Maximum number of learners in the given etcd version. `configured` is the value of
 /// `--max-learners`, which applies only from 3.6 on.
 pub fn max_learners(etcd: EtcdVersion, configured: u32) -> u32 {
     if etcd < EtcdVersion::V3_6 { 1 } else { configured }
+}
+
+/// Checks that all members support an operation, and would apply it with the same result as this
+/// member. `programs` says which peers run castd, and which a release of etcd.
+///
+/// # Errors
+/// [`Error::NotCapable`] if the operation is newer than the cluster, and the errors of
+/// [`check_proposal`].
+pub fn check_members_can_apply(
+    own_id: MemberId,
+    cluster: &ClusterState,
+    programs: &BTreeMap<MemberId, Program>,
+    caller: &Caller,
+    op: &Op,
+) -> Result<(), Error> {
+    // Refuse an operation that is newer than the cluster version, because a member exits when it
+    // finds an unknown operation in the log.
+    if introduced_in(op).is_some_and(|version| !cluster.is_at_least(version)) {
+        return Err(Error::NotCapable);
+    }
+    for id in cluster.members.keys() {
+        if *id != own_id {
+            let program = programs.get(id).copied();
+            check_proposal(op, caller, cluster, program)?;
+        }
+    }
+    Ok(())
 }
 
 /// Checks that a peer would apply `op` with the same result as castd. `peer` is `None` if castd has

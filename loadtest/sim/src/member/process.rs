@@ -1,22 +1,25 @@
 //! A process of a member: the actors that run in production, without threads.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use castd_actors::actor_system::{
-    ActorSystem, ActorSystemConfig, Budgets, HubParts, Incarnation, MembershipRules, PeerParts,
-    WalToRaft, assemble,
+    ActorSystem, ActorSystemConfig, HubParts, Incarnation, MembershipRules, assemble,
 };
 use castd_actors::apply_loop::ApplyLoop;
-use castd_actors::checkpointer::CheckpointWriter;
+use castd_actors::checkpointer::Checkpointer;
 use castd_actors::cluster_monitor::{ClusterMonitor, MonitorSettings};
 use castd_actors::compactor::{AutoCompaction, Compactor, ScrubPace};
 use castd_actors::framework::{Clock, FatalReport, Published, Runtime};
 use castd_actors::lease_manager::LeaseManager;
+use castd_actors::messages::budgets::Budgets;
+use castd_actors::messages::storage_monitor::StorageExit;
 use castd_actors::mvcc::{CheckpointPolicy, Mvcc};
+use castd_actors::peer_transport::PeerParts;
 use castd_actors::raft_node::RaftNode;
-use castd_actors::storage_monitor::{StorageExit, StorageMonitor, StorageSettings};
+use castd_actors::storage_monitor::{StorageMonitor, StorageSettings};
 use castd_actors::wal_writer::WalWriter;
 use castd_actors::watch_hub::WatchHub;
 use castd_storage::auth::Access;
@@ -137,9 +140,9 @@ pub(crate) struct Process {
     storage_monitor: SimActor<StorageMonitor>,
     storage_exit: oneshot::Receiver<StorageExit>,
     pub(crate) mvcc: SimActor<Mvcc>,
-    wal: SimActor<WalWriter<WalToRaft>>,
+    wal: SimActor<WalWriter>,
     pub(crate) wal_queue: WalQueue,
-    checkpoint_writer: SimActor<CheckpointWriter>,
+    checkpointer: SimActor<Checkpointer>,
     hub: SimActor<WatchHub>,
     pub(crate) peers: PeerParts,
     /// Client requests, answers to other members, and exports of snapshots.
@@ -207,7 +210,7 @@ impl Process {
             mvcc: SimActor::new(assembled.mvcc, &runtime),
             wal_queue: WalQueue::in_front_of(&mut assembled.wal),
             wal: SimActor::new(assembled.wal, &runtime),
-            checkpoint_writer: SimActor::new(assembled.checkpoint_writer, &runtime),
+            checkpointer: SimActor::new(assembled.checkpointer, &runtime),
             hub: SimActor::new(watch_hub(assembled.hub), &runtime),
             peers: assembled.peers,
             clock: runtime.clock,
@@ -250,7 +253,7 @@ impl Process {
             ActorKind::WalWriter => &mut self.wal,
             ActorKind::ApplyLoop => &mut self.apply,
             ActorKind::Mvcc => &mut self.mvcc,
-            ActorKind::Checkpointer => &mut self.checkpoint_writer,
+            ActorKind::Checkpointer => &mut self.checkpointer,
             ActorKind::LeaseManager => &mut self.leases,
             ActorKind::Compactor => &mut self.compactor,
             ActorKind::ClusterMonitor => &mut self.monitor,

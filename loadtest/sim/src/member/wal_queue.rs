@@ -6,9 +6,9 @@
 
 use std::collections::VecDeque;
 
-use castd_actors::actor_system::WalToRaft;
-use castd_actors::framework::{MailboxRegistry, ThreadInbox};
-use castd_actors::wal_writer::{WalHandle, WalMessage, WalWriter};
+use castd_actors::framework::{MailboxRegistry, ThreadInbox, ThreadMailbox};
+use castd_actors::messages::wal_writer::WalMessage;
+use castd_actors::wal_writer::WalWriter;
 
 use crate::time::Nanos;
 
@@ -26,7 +26,7 @@ pub(crate) enum DiskWork {
 
 pub(crate) struct WalQueue {
     from_raft: ThreadInbox<WalMessage>,
-    to_writer: WalHandle,
+    to_writer: ThreadMailbox<WalMessage>,
     /// The messages of the next group, each with the time of its arrival.
     waiting: VecDeque<(Nanos, WalMessage)>,
     group_work: DiskWork,
@@ -35,7 +35,7 @@ pub(crate) struct WalQueue {
 }
 
 impl WalQueue {
-    pub(super) fn in_front_of(writer: &mut WalWriter<WalToRaft>) -> Self {
+    pub(super) fn in_front_of(writer: &mut WalWriter) -> Self {
         let mailboxes = MailboxRegistry::default();
         let (to_writer, inbox) = mailboxes.thread_mailbox("wal_group", GROUP_MESSAGES_MAX);
         Self {

@@ -4,8 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use castd_actors::watch_hub::StreamRequest;
-use castd_actors::watch_hub::{Chunk, WatchStreamHandle};
+use castd_actors::messages::watch_hub::{Chunk, StreamRequest, WatchStreamHandle};
 use castd_check::Recording;
 use castd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use castd_proto::etcdserverpb::internal_raft_request::Op;

@@ -6,10 +6,10 @@ use std::fmt::Write;
 use std::rc::Rc;
 
 use castd_actors::actor_system::data_dir::InitialState;
-use castd_actors::cluster_monitor::Quarantine;
 use castd_actors::compactor::AutoCompaction;
+use castd_actors::messages::cluster_monitor::Quarantine;
+use castd_actors::messages::raft_node::RaftInbound;
 use castd_actors::mvcc::CheckpointPolicy;
-use castd_actors::raft_node::RaftInbound;
 use castd_proto::etcdserverpb::PutRequest;
 use castd_storage::cluster::ClusterState;
 use castd_storage::{EntryId, LogIndex, MemberId, Term};

@@ -3,8 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use castd_actors::watch_hub::StreamRequest;
-use castd_actors::watch_hub::WatchStreamHandle;
+use castd_actors::messages::watch_hub::{StreamRequest, WatchStreamHandle};
 use castd_storage::mvcc::View;
 use rand::RngExt;
 

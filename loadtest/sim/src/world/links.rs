@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use castd_actors::peer_transport::PeerStatus;
-use castd_actors::raft_node::RaftInbound;
+use castd_actors::messages::peer_transport::PeerStatus;
+use castd_actors::messages::raft_node::RaftInbound;
 use castd_storage::MemberId;
 use rand::RngExt;
 

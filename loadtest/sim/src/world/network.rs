@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use castd_actors::framework::SendError;
-use castd_actors::peer_transport::{Lane, PeerMessage, QuestionHandler};
-use castd_actors::raft_node::{RaftInbound, SnapshotHold};
+use castd_actors::messages::peer_transport::{Lane, PeerMessage};
+use castd_actors::messages::raft_node::{RaftInbound, SnapshotHold};
+use castd_actors::peer_transport::QuestionHandler;
 use castd_proto::castdpb::{Answer, Question, question};
 use castd_storage::snapshot::{Export, SnapshotError, SnapshotReceiver};
 use castd_storage::{Error, MemberId};
@@ -194,10 +195,7 @@ impl World {
                             .any(|it| it.msg_type() == MessageType::MsgRequestPreVote);
                         sort_by_lane(messages, &mut outgoing, &mut snapshots);
                     }
-                    PeerMessage::Members(_)
-                    | PeerMessage::Notice(_)
-                    | PeerMessage::EtcdStream(_)
-                    | PeerMessage::Caller(_) => {}
+                    PeerMessage::Members(_) => {}
                     PeerMessage::Ask { to, question, reply, .. } => {
                         questions
                             .push((PendingQuestion { from: id, to: to.get(), reply }, question));

@@ -8,11 +8,12 @@ use castd_storage::log_entry::encode_request;
 use castd_storage::mvcc::Applied;
 use castd_storage::{Error, MemberId};
 use raft::eraftpb::{ConfChange, ConfChangeType};
-use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
 
 use super::{Sim, conf_change};
-use crate::mvcc::Reply;
-use crate::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
+use crate::messages::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
+use crate::messages::reply::Reply;
 
 type Response<T> = oneshot::Receiver<Result<T, Error>>;
 

@@ -5,8 +5,8 @@ use raft::eraftpb::{Message, MessageType};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
-use super::{ELECTION_TICKS, RaftInbound, Sim};
-use crate::raft_node::RaftMessage;
+use super::{ELECTION_TICKS, Sim};
+use crate::messages::raft_node::{RaftInbound, RaftMessage};
 
 impl Sim {
     fn report_gone(&mut self, id: u64, peer: u64) {

@@ -6,7 +6,7 @@ use rand::RngExt;
 
 use super::storage::State;
 use super::{ELECTION_TICKS, Sim};
-use crate::raft_node::RaftInbound;
+use crate::messages::raft_node::{RaftInbound, SnapshotHold};
 
 /// The probability that each fault occurs in one simulated event, in thousandths.
 #[derive(Clone, Copy, Debug)]
@@ -245,7 +245,7 @@ proptest! {
             sim.step(to, |core, effects| match message.msg_type() {
                 MessageType::MsgSnapshot => {
                     let state = State::default();
-                    let (hold, _sender) = crate::raft_node::SnapshotHold::new();
+                    let (hold, _sender) = SnapshotHold::new();
                     core.inbound(vec![RaftInbound::Snapshot { message, state, hold }], effects);
                 }
                 _ => core.inbound(vec![RaftInbound::Step(vec![message])], effects),

@@ -3,7 +3,7 @@
 use raft::eraftpb::MessageType;
 
 use super::Sim;
-use crate::raft_node::RaftInbound;
+use crate::messages::raft_node::RaftInbound;
 
 fn count_messages(sim: &mut Sim) -> usize {
     let mut count = 0;

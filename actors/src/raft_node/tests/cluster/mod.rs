@@ -27,10 +27,9 @@ use rand::rngs::StdRng;
 use self::clients::Clients;
 use self::narrow_links::NarrowLink;
 use self::storage::{ApplyTask, Disk, State, Write};
-use crate::raft_node::SnapshotHold;
-use crate::raft_node::{
-    Effects, LogStore, RaftCompletion, RaftCore, RaftInbound, RaftSettings, RaftStatus, Ticks,
-};
+use crate::messages::budgets::RaftBudgets;
+use crate::messages::raft_node::{RaftCompletion, RaftInbound, RaftStatus, SnapshotHold};
+use crate::raft_node::{Effects, LogStore, RaftCore, RaftSettings, Ticks};
 
 pub(super) const ELECTION_TICKS: usize = 10;
 const REQUEST_TIMEOUT_TICKS: u64 = 70;
@@ -166,7 +165,7 @@ impl Sim {
             run: 0,
             request_timeout_ticks: Ticks::new(self.options.request_timeout_ticks),
             store_handover_ticks: Ticks::from_raft(STORE_HANDOVER_TICKS),
-            budgets: crate::raft_node::RaftBudgets::with_backlog(BACKLOG_BYTES_MAX),
+            budgets: RaftBudgets::with_backlog(BACKLOG_BYTES_MAX),
             read_retry_ticks: Ticks::new(5),
             seed: self.seed,
         }

@@ -7,7 +7,7 @@ use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{STALL_TICKS, Sim};
-use crate::peer_transport::Lane;
+use crate::messages::peer_transport::Lane;
 
 const LARGE_BYTES: usize = 1 << 20;
 

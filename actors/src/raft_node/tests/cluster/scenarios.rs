@@ -4,7 +4,7 @@ use castd_storage::Error;
 use raft::eraftpb::{ConfChangeType, Message, MessageType};
 
 use super::{ELECTION_TICKS, REQUEST_TIMEOUT_TICKS, Sim};
-use crate::raft_node::APPEND_WINDOW;
+use crate::messages::raft_node::APPEND_WINDOW;
 
 #[test]
 fn every_member_serves_reads_and_writes_after_election() {

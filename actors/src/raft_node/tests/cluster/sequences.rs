@@ -13,7 +13,7 @@ use raft::eraftpb::{ConfChangeType, ConfState};
 
 use super::narrow_links::NarrowLink;
 use super::{Options, Sim};
-use crate::raft_node::RaftInbound;
+use crate::messages::raft_node::RaftInbound;
 
 /// Short logs and timeouts make each sequence cheap.
 const OPTIONS: Options =

@@ -8,8 +8,7 @@ use raft::eraftpb::{ConfChangeType, MessageType};
 
 use super::storage::Write;
 use super::{ELECTION_TICKS, STALL_TICKS, Sim, settled};
-use crate::raft_node::RaftInbound;
-use crate::raft_node::flow_control::APPEND_WINDOW;
+use crate::messages::raft_node::{APPEND_WINDOW, RaftInbound};
 
 const SLOW_SYNC_TICKS: usize = ELECTION_TICKS + 3;
 /// The sync time of a hung disk.

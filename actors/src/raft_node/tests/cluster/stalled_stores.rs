@@ -4,7 +4,7 @@ use raft::eraftpb::MessageType;
 
 use super::narrow_links::NarrowLink;
 use super::{BACKLOG_BYTES_MAX, ELECTION_TICKS, STALL_TICKS, STORE_HANDOVER_TICKS, Sim, settled};
-use crate::raft_node::RaftBudgets;
+use crate::messages::budgets::RaftBudgets;
 
 const VALUE_BYTES: usize = 1 << 20;
 

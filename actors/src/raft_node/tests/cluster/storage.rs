@@ -12,8 +12,10 @@ use prost::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState};
 
 use super::{Sim, conf_change};
-use crate::apply_loop::{Committed, CommittedEntry};
-use crate::raft_node::{AcceptedSnapshot, LogStore, RaftCompletion};
+use crate::messages::apply_loop::{Committed, CommittedEntry};
+use crate::messages::raft_node::RaftCompletion;
+use crate::raft_node::LogStore;
+use crate::raft_node::effects::AcceptedSnapshot;
 
 /// The state machine: the ids of all writes, and the membership.
 #[derive(Clone, Debug, Default)]

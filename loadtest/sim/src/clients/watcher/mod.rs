@@ -6,8 +6,7 @@ mod watch;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use castd_actors::watch_hub::StreamRequest;
-use castd_actors::watch_hub::{Chunk, WatchStreamHandle};
+use castd_actors::messages::watch_hub::{Chunk, StreamRequest, WatchStreamHandle};
 use castd_check::{Key, Recording, WatchSession};
 use castd_proto::etcdserverpb::WatchResponse;
 use castd_storage::auth::Access;

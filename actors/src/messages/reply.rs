@@ -1,13 +1,16 @@
-//! Replies to the callers that proposed an operation.
+//! The reply channels of proposals and of queries.
+//!
+//! A [`Reply`] travels with its proposal through RaftNode and ApplyLoop to Mvcc, which answers it.
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use castd_storage::Error;
 use castd_storage::mvcc::Applied;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::framework::{Mailbox, Permit};
 
@@ -125,7 +128,7 @@ impl Delivery {
 
 /// The replies to one batch of operations, grouped by the thread that receives them.
 #[derive(Debug, Default)]
-pub(super) struct ReplyBatch {
+pub(crate) struct ReplyBatch {
     /// The replies without a [`ReplySender`], which are sent one by one.
     direct: Vec<Delivery>,
     /// For each network thread, its sender and its replies.
@@ -135,7 +138,7 @@ pub(super) struct ReplyBatch {
 impl ReplyBatch {
     /// Adds a reply to the group of its network thread, or to `direct` if it has no
     /// [`ReplySender`].
-    pub(super) fn add(&mut self, mut reply: Reply, outcome: Result<Applied, Error>) {
+    pub(crate) fn add(&mut self, mut reply: Reply, outcome: Result<Applied, Error>) {
         let Some(batcher) = reply.batcher.take() else {
             self.direct.push(Delivery { reply, outcome });
             return;
@@ -149,12 +152,33 @@ impl ReplyBatch {
         }
     }
 
-    pub(super) fn send(self) {
+    pub(crate) fn send(self) {
         for delivery in self.direct {
             delivery.deliver();
         }
         for (batcher, deliveries) in self.batched {
             batcher.mailbox.send_blocking(deliveries);
         }
+    }
+}
+
+/// The reply channel of a query, together with the permit that counts the query as pending. The
+/// permit is held until Mvcc has handled the query, even if the caller stops waiting earlier.
+#[derive(Debug)]
+pub struct QueryReply<T> {
+    sender: oneshot::Sender<T>,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl<T> QueryReply<T> {
+    /// Creates the channel for one answer. `permit` is released when the answer is sent.
+    pub fn new(permit: Option<OwnedSemaphorePermit>) -> (Self, oneshot::Receiver<T>) {
+        let (sender, receiver) = oneshot::channel();
+        (Self { sender, _permit: permit }, receiver)
+    }
+
+    /// Sends the answer. Does nothing if the caller has stopped waiting.
+    pub fn send(self, value: T) {
+        let _ = self.sender.send(value);
     }
 }

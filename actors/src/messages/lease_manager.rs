@@ -1,4 +1,11 @@
-//! Messages to LeaseManager.
+//! The messages to LeaseManager. Each sender waits while the mailbox is full.
+//!
+//! | message | sent by |
+//! |---|---|
+//! | `Changed`, `TermApplied`, `Reset` | Mvcc |
+//! | `KeepAlive`, `List`, `GrantedTo`, `Count` | the services |
+//! | `ForwardedKeepAlives` | the task that answers a follower |
+//! | `TimeToLive` | the services, and the task that answers a follower |
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,7 +14,12 @@ use castd_storage::mvcc::{LeaseChange, LeaseMeta};
 use castd_storage::{Error, Term};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::LeaseDeadline;
+/// Maximum number of leases in one answer to [`LeaseMessage::List`].
+pub const LEASES_PER_PAGE: usize = 8192;
+
+/// A special TTL value in the leader's answer to a forwarded batch of keep-alives. It means that
+/// the leader has not renewed this lease yet.
+pub const STILL_WAITING: i64 = -1;
 
 /// A message to LeaseManager.
 #[derive(Debug)]
@@ -39,7 +51,7 @@ pub enum LeaseMessage {
         /// The ids of the leases that may be revoked, as in [`Self::KeepAlive`].
         unapplied_revocations: Arc<BTreeSet<i64>>,
         /// Whether the sender accepts an answer before all leases are renewed. In such an answer,
-        /// each lease that is not renewed yet has [`STILL_WAITING`](super::STILL_WAITING) instead
+        /// each lease that is not renewed yet has [`STILL_WAITING`] instead
         /// of a TTL.
         accepts_partial: bool,
         /// One permit for each id. The permits limit the number of pending keep-alives.
@@ -55,7 +67,7 @@ pub enum LeaseMessage {
         /// Receives the answer.
         reply: oneshot::Sender<Result<Option<Remaining>, Error>>,
     },
-    /// List leases in order of their ids, up to [`LEASES_PER_PAGE`](super::LEASES_PER_PAGE).
+    /// List leases in order of their ids, up to [`LEASES_PER_PAGE`].
     List {
         /// Start after this id; `None` for the first page.
         after: Option<i64>,
@@ -90,4 +102,13 @@ pub struct Remaining {
     pub granted_ttl_s: i64,
     /// The remaining time, rounded down.
     pub ttl_s: i64,
+}
+
+/// The time at which a lease expires, or is due for a checkpoint. Sorts by time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LeaseDeadline {
+    /// The deadline, in milliseconds on LeaseManager's clock.
+    pub at_ms: u64,
+    /// The lease's id.
+    pub id: i64,
 }

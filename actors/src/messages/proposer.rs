@@ -1,7 +1,8 @@
 //! Proposes writes to raft and waits for their outcome.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::RequestHeader;
@@ -14,9 +15,9 @@ use castd_storage::{Error, MemberId, Term};
 use prost::Message;
 use tokio::sync::oneshot;
 
+use super::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
+use super::reply::{CommitNotice, Reply, ReplySender, Withdrawal};
 use crate::framework::{Mailbox, Permit, Pool, Share};
-use crate::mvcc::{CommitNotice, Reply, ReplySender, Withdrawal};
-use crate::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
 
 /// Notifies a waiting read once this member has applied the log up to the read index.
 pub(crate) type ReadWaiter = oneshot::Sender<Result<(), Error>>;

@@ -11,9 +11,9 @@ const STOPS_MAX: usize = 3;
 
 /// An actor has stopped, because it cannot go on without its files.
 #[derive(Debug)]
-pub(super) struct ActorStop {
-    pub(super) actor: &'static str,
-    pub(super) failure: Failure,
+pub(crate) struct ActorStop {
+    pub(crate) actor: &'static str,
+    pub(crate) failure: Failure,
 }
 
 /// Sends failures to StorageMonitor, and never waits. Cheap to clone.
@@ -27,8 +27,8 @@ pub struct FailureReporter {
 /// crowd out the stop of an actor.
 #[derive(Debug)]
 pub struct FailureInboxes {
-    pub(super) damages: Inbox<Damage>,
-    pub(super) stops: Inbox<ActorStop>,
+    pub(crate) damages: Inbox<Damage>,
+    pub(crate) stops: Inbox<ActorStop>,
 }
 
 impl FailureReporter {

@@ -4,30 +4,31 @@
 use castd_proto::etcdserverpb::TxnRequest;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_storage::auth::Caller;
-use castd_storage::mixed::{Difference, check_permissions, has_nested_txn};
+use castd_storage::mixed::{
+    Difference, check_members_can_apply, check_permissions, has_nested_txn,
+};
 use castd_storage::mvcc::View;
 use castd_storage::{Error, MemberId};
 
-use super::peer_rules::check_members_can_apply;
 use crate::framework::Published;
-use crate::mvcc::MvccHandle;
-use crate::peer_transport::PeerStatus;
-use crate::raft_node::proposer::Proposer;
+use crate::messages::mvcc::MvccHandle;
+use crate::messages::peer_transport::PeerStatus;
+use crate::messages::proposer::Proposer;
 
 /// Checks whether the etcd peers would apply a write with the same result as castd. The check
 /// borrows the handles that it needs, and runs in the task of the client's request.
 #[derive(Debug)]
-pub(crate) struct ProposalCheck<'a> {
-    pub(crate) member_id: MemberId,
-    pub(crate) proposer: &'a Proposer,
-    pub(crate) mvcc: &'a MvccHandle,
-    pub(crate) view: &'a Published<View>,
-    pub(crate) peer_status: &'a Published<PeerStatus>,
+pub(super) struct ProposalCheck<'a> {
+    pub(super) member_id: MemberId,
+    pub(super) proposer: &'a Proposer,
+    pub(super) mvcc: &'a MvccHandle,
+    pub(super) view: &'a Published<View>,
+    pub(super) peer_status: &'a Published<PeerStatus>,
 }
 
 impl ProposalCheck<'_> {
     /// Checks that all peers apply an operation with the same result as this member.
-    pub(crate) async fn run(&self, caller: &Caller, op: &Op) -> Result<(), Error> {
+    pub(super) async fn run(&self, caller: &Caller, op: &Op) -> Result<(), Error> {
         let peers = self.peer_status.get();
         // A `Difference` is a known way in which older etcd releases behave differently from castd.
         let any_peer_has = |difference| peers.programs.values().any(|peer| peer.has(difference));
@@ -41,7 +42,13 @@ impl ProposalCheck<'_> {
                 Box::pin(self.check_txn_permissions(caller, txn)).await?;
             }
         }
-        check_members_can_apply(self.member_id, self.view.get().cluster(), &peers, caller, op)
+        check_members_can_apply(
+            self.member_id,
+            self.view.get().cluster(),
+            &peers.programs,
+            caller,
+            op,
+        )
     }
 
     /// Checks the permissions that older etcd releases skip when they apply a transaction. In

@@ -12,10 +12,11 @@ use castd_storage::mvcc::View;
 use castd_storage::{Error, LogIndex, MemberId, mixed};
 use tokio::time::timeout;
 
-use super::{PromotionMetrics, RaftMessage, RaftStatus};
+use super::promotion_metrics::PromotionMetrics;
 use crate::framework::{Mailbox, Published};
-use crate::peer_transport::{PeerMessage, PeerStatus, ask_peer};
-use crate::raft_node::proposer::Proposer;
+use crate::messages::peer_transport::{PeerMessage, PeerStatus, ask_peer};
+use crate::messages::proposer::Proposer;
+use crate::messages::raft_node::{RaftMessage, RaftStatus};
 
 /// A peer counts as healthy once it has been connected for this long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
@@ -52,16 +53,16 @@ impl Default for MembershipRules {
 /// in the caller's task.
 #[derive(Debug)]
 pub struct RaftHandle<'a> {
-    pub(crate) member_id: MemberId,
-    pub(crate) request_timeout: Duration,
-    pub(crate) rules: MembershipRules,
-    pub(crate) proposer: &'a Proposer,
-    pub(crate) view: &'a Published<View>,
-    pub(crate) raft_status: &'a Published<RaftStatus>,
-    pub(crate) peer_status: &'a Published<PeerStatus>,
-    pub(crate) peer_transport: &'a Mailbox<PeerMessage>,
-    pub(crate) raft_requests: &'a Mailbox<RaftMessage>,
-    pub(crate) promotion_metrics: &'a PromotionMetrics,
+    pub(super) member_id: MemberId,
+    pub(super) request_timeout: Duration,
+    pub(super) rules: MembershipRules,
+    pub(super) proposer: &'a Proposer,
+    pub(super) view: &'a Published<View>,
+    pub(super) raft_status: &'a Published<RaftStatus>,
+    pub(super) peer_status: &'a Published<PeerStatus>,
+    pub(super) peer_transport: &'a Mailbox<PeerMessage>,
+    pub(super) raft_requests: &'a Mailbox<RaftMessage>,
+    pub(super) promotion_metrics: &'a PromotionMetrics,
 }
 
 impl RaftHandle<'_> {

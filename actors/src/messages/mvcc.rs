@@ -1,18 +1,29 @@
-//! Messages that Mvcc receives, and the types that they contain.
+//! The messages to Mvcc. It publishes the [`View`](castd_storage::mvcc::View), which serves all reads.
+//!
+//! Each sender limits its unanswered messages, so the mailbox is never full.
+//!
+//! | message | sent by | limit |
+//! |---|---|---|
+//! | `Apply`, `Install` | ApplyLoop | [`COMMIT_WINDOW`](super::raft_node::COMMIT_WINDOW) batches, and one snapshot |
+//! | `Scrub`, `Defragment` | Compactor | one of each |
+//! | `CheckpointWritten` | Checkpointer | one |
+//! | `LeaseKeys`, `CheckLeases`, `Export`, `Scrub`, `Defragment` | the services and PeerTransport, through a [`MvccHandle`] | the handle's permits. Further queries wait |
+//! | `Settle` | a defragmentation | one |
+//! | `Stop`, `StopCleanly` | the stop | one |
 
 use std::sync::Arc;
 
 use castd_storage::auth::Access;
 use castd_storage::checkpoint::CheckpointWritten;
 use castd_storage::cluster::ClusterState;
-use castd_storage::mvcc::{LeaseKeys, OperationKind, OperationName, Record, ScrubProgress, View};
+use castd_storage::mvcc::{LeaseKeys, OperationKind, OperationName, ScrubProgress};
 use castd_storage::snapshot::Export;
 use castd_storage::{Error, LogIndex, Term};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::Semaphore;
 
-use super::Reply;
-use crate::apply_loop::Install;
-use crate::watch_hub::EventBlock;
+use crate::framework::ThreadMailbox;
+use crate::messages::apply_loop::Install;
+use crate::messages::reply::{QueryReply, Reply};
 
 /// A message to Mvcc.
 #[derive(Debug)]
@@ -70,27 +81,6 @@ pub enum MvccMessage {
     },
 }
 
-/// The reply channel of a query, together with the permit that counts the query as pending. The
-/// permit is held until Mvcc has handled the query, even if the caller stops waiting earlier.
-#[derive(Debug)]
-pub struct QueryReply<T> {
-    sender: oneshot::Sender<T>,
-    _permit: Option<OwnedSemaphorePermit>,
-}
-
-impl<T> QueryReply<T> {
-    /// Creates the channel for one answer. `permit` is released when the answer is sent.
-    pub fn new(permit: Option<OwnedSemaphorePermit>) -> (Self, oneshot::Receiver<T>) {
-        let (sender, receiver) = oneshot::channel();
-        (Self { sender, _permit: permit }, receiver)
-    }
-
-    /// Sends the answer. Does nothing if the caller has stopped waiting.
-    pub fn send(self, value: T) {
-        let _ = self.sender.send(value);
-    }
-}
-
 /// A batch of committed operations.
 #[derive(Debug)]
 pub struct ApplyBatch {
@@ -120,19 +110,54 @@ pub struct Operation {
     pub reply: Option<Reply>,
 }
 
-/// The changes of one batch, for the watch hub.
+/// Sends queries to Mvcc. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct EventBatch {
-    /// The store after the batch.
-    pub view: Arc<View>,
-    /// The changes. Empty if they are too large to keep in memory. The watch hub then reads them
-    /// from `view`.
-    pub block: Arc<EventBlock>,
+pub struct MvccHandle {
+    mailbox: ThreadMailbox<MvccMessage>,
+    /// Limits the number of pending queries, so that the mailbox always has room for the batches of
+    /// committed entries.
+    queries: Arc<Semaphore>,
 }
 
-impl EventBatch {
-    /// Creates a batch from `records`, the changes that led to `view`.
-    pub fn new(view: Arc<View>, records: Vec<Record>) -> Self {
-        Self { view, block: Arc::new(EventBlock::new(records)) }
+impl MvccHandle {
+    /// Creates a handle. Each query holds a permit of `queries` until Mvcc has handled it.
+    pub fn new(mailbox: ThreadMailbox<MvccMessage>, queries: Arc<Semaphore>) -> Self {
+        Self { mailbox, queries }
+    }
+
+    /// Returns the newest applied state, from which a snapshot can be sent. This is cheap for Mvcc,
+    /// because the key-value data is shared and not copied.
+    ///
+    /// # Errors
+    /// [`Error::TooManyRequests`] if Mvcc's mailbox is full. [`Error::Stopped`] if the member is
+    /// stopping.
+    pub async fn export(&self) -> Result<Export, Error> {
+        self.ask(|reply| MvccMessage::Export { reply }).await
+    }
+
+    pub(crate) async fn lease_keys(&self, id: i64) -> Result<Option<LeaseKeys>, Error> {
+        self.ask(|reply| MvccMessage::LeaseKeys { id, reply }).await
+    }
+
+    /// Sends a query to Mvcc, and waits for the answer. `make_message` builds the query around its
+    /// reply channel. If too many queries are pending, first waits until one is answered.
+    pub(crate) async fn ask<T>(
+        &self,
+        make_message: impl FnOnce(QueryReply<T>) -> MvccMessage,
+    ) -> Result<T, Error> {
+        let permit = Arc::clone(&self.queries).acquire_owned().await.map_err(|_| Error::Stopped)?;
+        let (reply, answer) = QueryReply::new(Some(permit));
+        self.mailbox.try_send(make_message(reply))?;
+        answer.await.map_err(|_| Error::Stopped)
+    }
+
+    /// Sends a message that does not count as a query.
+    pub(crate) fn try_send(&self, message: MvccMessage) -> Result<(), Error> {
+        Ok(self.mailbox.try_send(message)?)
+    }
+
+    /// Sends a message that stops Mvcc.
+    pub(crate) fn stop(&self, message: MvccMessage) {
+        self.mailbox.send_blocking(message);
     }
 }

@@ -1,25 +1,58 @@
-//! The hashes of this member's store.
+//! The messages to Compactor, and the hashes that it publishes.
+//!
+//! No sender waits. A message is dropped when the mailbox is full, and each variant says what follows.
+//!
+//! | message | sent by |
+//! |---|---|
+//! | `Compacted` | ApplyLoop after a compaction or a snapshot, and Mvcc when blocks need a rewrite |
+//! | `Hash` | Mvcc |
+//! | `QuotaExceeded` | Mvcc, and the services |
+
+use std::sync::Arc;
 
 use castd_storage::Error;
 use castd_storage::mvcc::{HashKv, ReadError, View};
+use prometheus::IntCounter;
+use tokio::sync::oneshot;
 
 use crate::framework::{Published, run_blocking};
-use crate::storage_monitor::FailureReporter;
+use crate::messages::storage_monitor::FailureReporter;
 
 /// In a request for a hash, this revision stands for the newest revision of the store.
-pub(super) const NEWEST_REVISION: i64 = 0;
+pub(crate) const NEWEST_REVISION: i64 = 0;
 
-/// The revision and the compact revision of a store.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Revisions {
-    pub(super) revision: i64,
-    pub(super) compact_revision: i64,
+/// Messages to Compactor.
+#[derive(Debug)]
+pub enum CompactorMessage {
+    /// A compaction was applied, so start to free its obsolete records. This message can safely be
+    /// dropped when the mailbox is full, because a message of any other kind also starts that work.
+    Compacted,
+    /// Hash the store's history as it was before a compaction. If this message is dropped, it is
+    /// not sent again. This member then has no hash of that compaction to compare with the other
+    /// members.
+    Hash(HashRequest),
+    /// A write exceeds this member's space quota: raise the NOSPACE alarm. If this message is
+    /// dropped, the next write above the quota sends it again.
+    QuotaExceeded {
+        /// How many bytes of the quota the write needs.
+        cost_bytes: u64,
+        /// Compactor drops this sender to tell the waiting caller that it has handled the message.
+        /// Nothing is ever sent on it.
+        raised: oneshot::Sender<()>,
+    },
 }
 
-impl Revisions {
-    /// The highest possible revisions. A member uses them when it cannot confirm its own revisions,
-    /// so that no peer seems to be ahead of it.
-    pub(super) const MAX: Self = Self { revision: i64::MAX, compact_revision: i64::MAX };
+/// A request to hash the store's history up to the revision of a compaction. The hash includes the
+/// records that this compaction removes.
+#[derive(Debug)]
+pub struct HashRequest {
+    /// The store after the compaction. The compacted records are not freed yet.
+    pub view: Arc<View>,
+    /// The compact revision before the compaction.
+    pub previous: i64,
+    /// The metric `castd_compaction_hashes_dropped_total`. Compactor increments it if the hash of
+    /// this request is never computed.
+    pub dropped_hashes: IntCounter,
 }
 
 /// Looks up or computes hashes of the store. Cheap to clone; usable from any thread.

@@ -1,4 +1,24 @@
-//! Messages that RaftNode receives.
+//! The messages to RaftNode, and the status that it publishes.
+//!
+//! RaftNode has three mailboxes, so that neither clients nor peers can crowd out a completion.
+//!
+//! | message | sent by | when the mailbox is full |
+//! |---|---|---|
+//! | [`RaftMessage`]: `Propose`, `ChangeMembers`, `ReadIndex` | a [`Proposer`](super::proposer::Proposer), and the read batches of the network threads | the request fails with `TooManyRequests` |
+//! | `ConfirmLeader`, `ReadIndex` | LeaseManager | it asks again after a pause |
+//! | `TransferLeader`, `Progress`, `WriteCommit` | the services, and the stop. StorageMonitor also transfers | the request fails |
+//! | `SetQuarantined` | ClusterMonitor | its next tick sends it again |
+//! | `SetDirectoryLost` | StorageMonitor | its next inspection sends it again |
+//! | [`RaftInbound`]: `Step`, `Snapshot` | PeerTransport's service | the service stops reading from the peer |
+//! | `SnapshotSent` | PeerTransport | the message waits for room |
+//! | `Unreachable`, `Gone` | PeerTransport | the next failure sends it again |
+//! | [`RaftCompletion`]: `Persisted` | WalWriter | never full: see [`APPEND_WINDOW`] |
+//! | `ConfChanges` | ApplyLoop | never full: see [`COMMIT_WINDOW`] |
+//! | `Applied`, `CheckpointWritten`, `Installed` | Mvcc | never full: see [`COMMIT_WINDOW`] |
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use castd_storage::snapshot::ReceivedSnapshot;
@@ -6,7 +26,18 @@ use castd_storage::{Error, LogIndex, MemberId, Term};
 use raft::eraftpb::{ConfChange, Message};
 use tokio::sync::oneshot;
 
-use crate::mvcc::Reply;
+use crate::framework::Published;
+use crate::messages::reply::Reply;
+
+/// Maximum number of appends that were sent to WalWriter and are not durable yet.
+pub(crate) const APPEND_WINDOW: usize = 64;
+
+/// Maximum number of batches that were sent to ApplyLoop and are not applied yet.
+pub(crate) const COMMIT_WINDOW: usize = 64;
+
+/// Maximum number of committed entries that may wait to be applied. Above this number, client
+/// requests are refused, as in etcd.
+const APPLY_BACKLOG_MAX: u64 = 5000;
 
 /// A request from one of this member's gRPC services or from another actor.
 #[derive(Debug)]
@@ -161,4 +192,98 @@ pub enum RaftCompletion {
     /// This message arrives before the `Applied` message for the same entries, because ApplyLoop
     /// sends it before passing the entries to Mvcc.
     ConfChanges(Vec<ConfChange>),
+}
+
+/// The state of raft on this member. RaftNode publishes it after each change.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RaftStatus {
+    /// The leader's member id; [`MemberId::NONE`] when no leader is known.
+    pub leader: MemberId,
+    /// Whether this member leads.
+    pub is_leader: bool,
+    /// Whether this member is the leader and was elected before its election timeout would have
+    /// expired. Such an early election starts when the previous leader is reported as gone.
+    pub is_elected_early: bool,
+    /// Whether this member leads, and has put off its quorum check for longer than a sync takes.
+    pub is_quorum_overdue: bool,
+    /// Whether this member is a learner, or otherwise not a voter.
+    pub is_learner: bool,
+    /// The current term.
+    pub term: Term,
+    /// The last committed index.
+    pub committed: LogIndex,
+    /// The last index that the state machine has applied.
+    pub applied: LogIndex,
+    /// Number of leader elections seen, the first one included.
+    pub leader_changes: u64,
+    /// Number of voters, as of the last applied membership change.
+    pub voters: u64,
+    /// Number of learners, as of the last applied membership change.
+    pub learners: u64,
+    /// Number of read index requests that timed out, plus the number of answers that came too late.
+    pub slow_read_indexes: u64,
+    /// Number of read index requests that failed because the leader changed.
+    pub failed_read_indexes: u64,
+    /// Number of append messages dropped because this member's disk or state machine was too
+    /// far behind.
+    pub refused_appends: u64,
+    /// Whether this member, while it was the leader, committed its own removal, and is still
+    /// telling a follower about that commit.
+    pub is_repeating_removal: bool,
+    /// Whether appends wait for this member's disk, and none has finished for a request timeout.
+    pub is_stalled: bool,
+    /// Whether this member is stalled while the other members commit entries.
+    pub is_left_behind: bool,
+    /// Whether this member refuses writes, because it is the only voter and its directory is gone.
+    pub is_directory_lost: bool,
+    /// On the leader, the ids of the leases whose revocation is in its log, but not applied yet.
+    pub unapplied_revocations: Arc<BTreeSet<i64>>,
+}
+
+impl RaftStatus {
+    /// Whether this member has a leader, and its disk lets it learn of the leader's changes.
+    pub fn keeps_up_with_leader(&self) -> bool {
+        self.leader != MemberId::NONE && !self.is_left_behind
+    }
+
+    /// Whether client requests must be refused because too many committed entries wait to be
+    /// applied.
+    pub fn is_apply_overloaded(&self) -> bool {
+        self.committed > self.applied + APPLY_BACKLOG_MAX
+    }
+}
+
+impl Published<RaftStatus> {
+    /// Waits until this member's leader is no longer `leader`. Losing the leader counts as a
+    /// change.
+    pub(crate) async fn wait_for_leader_change(&self, leader: MemberId) {
+        // This cannot fail, because `self` keeps the channel open.
+        let _ = self.subscribe().wait_for(|status| status.leader != leader).await;
+    }
+}
+
+/// The interval between two read index requests while earlier requests are unanswered.
+///
+/// The interval grows with the number of `unanswered` requests. This limits that number to about 10
+/// at a round-trip time of 50 ms, and to about 35 at 600 ms.
+pub(crate) fn read_spacing(unanswered: usize) -> Duration {
+    const MICROS_PER_REQUEST: u64 = 500;
+    const MICROS_MIN: u64 = 4000;
+    Duration::from_micros((MICROS_PER_REQUEST * unanswered as u64).max(MICROS_MIN))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn apply_is_overloaded_when_more_than_5000_committed_entries_wait() {
+        let status = |committed| RaftStatus {
+            committed: LogIndex::new(committed),
+            applied: LogIndex::new(100),
+            ..RaftStatus::default()
+        };
+        assert!(!status(5100).is_apply_overloaded());
+        assert!(status(5101).is_apply_overloaded());
+    }
 }

@@ -12,19 +12,19 @@ use futures_util::FutureExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{LEASES_PER_PAGE, LeaseDeadline, LeaseMessage};
 use crate::framework::{Mailbox, Published};
-use crate::mvcc::{MvccHandle, MvccMessage};
-use crate::peer_transport::{PeerMessage, PeerStatus, ask_peer};
-use crate::raft_node::RaftStatus;
-use crate::raft_node::proposer::Proposer;
+use crate::messages::lease_manager::{LEASES_PER_PAGE, LeaseDeadline, LeaseMessage};
+use crate::messages::mvcc::{MvccHandle, MvccMessage};
+use crate::messages::peer_transport::{PeerMessage, PeerStatus, ask_peer};
+use crate::messages::proposer::Proposer;
+use crate::messages::raft_node::RaftStatus;
 
 /// Pause before a failed request to the same leader is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum number of keep-alives that wait for their answers on this member. At this limit, the
 /// member stops reading from its clients' keep-alive streams.
-pub(crate) const KEEP_ALIVES_MAX: usize = 65_536;
+pub(super) const KEEP_ALIVES_MAX: usize = 65_536;
 
 /// Maximum number of unanswered keep-alives of one client stream.
 const STREAM_KEEP_ALIVES_MAX: usize = 8192;
@@ -49,16 +49,16 @@ pub struct LeaseInfo {
 /// permissions, and send the request to LeaseManager or to the leader.
 #[derive(Debug)]
 pub struct LeaseHandle<'a> {
-    pub(crate) member_id: MemberId,
-    pub(crate) request_timeout: Duration,
-    pub(crate) proposer: &'a Proposer,
-    pub(crate) mvcc: &'a MvccHandle,
-    pub(crate) view: &'a Published<View>,
-    pub(crate) raft_status: &'a Published<RaftStatus>,
-    pub(crate) peer_status: &'a Published<PeerStatus>,
-    pub(crate) peer_transport: &'a Mailbox<PeerMessage>,
-    pub(crate) lease_manager: &'a Mailbox<LeaseMessage>,
-    pub(crate) keep_alive_permits: &'a Arc<Semaphore>,
+    pub(super) member_id: MemberId,
+    pub(super) request_timeout: Duration,
+    pub(super) proposer: &'a Proposer,
+    pub(super) mvcc: &'a MvccHandle,
+    pub(super) view: &'a Published<View>,
+    pub(super) raft_status: &'a Published<RaftStatus>,
+    pub(super) peer_status: &'a Published<PeerStatus>,
+    pub(super) peer_transport: &'a Mailbox<PeerMessage>,
+    pub(super) lease_manager: &'a Mailbox<LeaseMessage>,
+    pub(super) keep_alive_permits: &'a Arc<Semaphore>,
 }
 
 impl LeaseHandle<'_> {

@@ -1,9 +1,15 @@
-//! The messages that WalWriter receives, and the events that it reports.
+//! The messages to WalWriter.
+//!
+//! | message | sent by | when the mailbox is full |
+//! |---|---|---|
+//! | `Append`, `Snapshot`, `Release` | RaftNode | never full: see [`APPEND_WINDOW`](super::raft_node::APPEND_WINDOW) |
+//! | `Settle` | a defragmentation, one at a time | never full |
+//! | `Stop` | the stop | never full |
 
 use castd_storage::LogIndex;
-use castd_storage::wal::{Append, SnapshotMarker, WalError};
+use castd_storage::wal::{Append, SnapshotMarker};
 
-use crate::mvcc::QueryReply;
+use crate::messages::reply::QueryReply;
 
 /// A message to WalWriter.
 #[derive(Debug)]
@@ -11,7 +17,7 @@ pub enum WalMessage {
     /// Write entries and a hard state.
     Append(Append),
     /// Write a marker which says that the log continues after a snapshot. The marker is always
-    /// synced, but [`WalEvents::persisted`] is not called for it. Once the next `Append` is
+    /// synced, but no `Persisted` is sent for it. Once the next `Append` is
     /// reported as persisted, the marker is durable too.
     Snapshot(SnapshotMarker),
     /// Entries up to this index are in a durable checkpoint and no longer needed.
@@ -28,15 +34,4 @@ pub enum WalMessage {
     },
     /// Sync all written records, and end the thread.
     Stop,
-}
-
-/// Receives WalWriter's reports. The methods run on WalWriter's thread, so they must not block for
-/// long.
-pub trait WalEvents: Send + Unpin + 'static {
-    /// Reports that all appends up to the raft `Ready` with this number are written. If any of
-    /// these appends required a sync, the sync is done too.
-    fn persisted(&mut self, ready_number: u64);
-    /// Reports that the WAL has failed. WalWriter's thread ends, so the process must end too.
-    /// Appends that were not reported as persisted may be lost.
-    fn failed(&mut self, error: WalError);
 }
