@@ -1,6 +1,5 @@
 //! The actor: applies batches to the store, publishes views, and notifies the other actors.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,7 +12,6 @@ use castd_storage::mvcc::{
     Allowance, Applied, DeferredPairs, DeferredRanges, LeaseChange, OperationKind, OperationName,
     Origin, Outcome, ScrubProgress, Store, View,
 };
-use castd_storage::pacer::Hurry;
 use castd_storage::quota::{LEASE_COST_BYTES, Quota, put_cost_bytes, txn_cost_bytes};
 use castd_storage::snapshot::Export;
 use castd_storage::summary::{Detail, Summary};
@@ -21,9 +19,9 @@ use castd_storage::wal::Identity;
 use castd_storage::{Error, InjectedFault, LogIndex, Term, is_injected};
 use tokio::sync::oneshot;
 
-use super::backpressure::{Backpressure, Hold};
 use super::checkpoint_schedule::CheckpointSchedule;
 use super::defragmentation::Defragmentation;
+use super::saving::Saving;
 use super::{CheckpointPolicy, MvccMetrics};
 use crate::framework::{Actor, Context, Mailbox, Published, Publisher, ThreadInbox, ThreadMailbox};
 use crate::messages::apply_loop::Install;
@@ -119,27 +117,13 @@ pub struct Mvcc {
     edges: MvccEdges,
     settings: MvccSettings,
     metrics: MvccMetrics,
-    checkpoints: CheckpointSchedule,
+    saving: Saving,
     defragmentation: Defragmentation,
     /// Compactions with the `physical` flag, whose replies wait until the compacted records are
     /// freed.
     physical_compactions: Vec<PhysicalCompaction>,
     /// Start time of each compaction whose records are not all freed yet.
     compaction_start_times: Vec<Instant>,
-    /// How long writes have waited for a checkpoint since the last batch was applied.
-    stalled_time: Duration,
-    /// When Mvcc last found writes waiting for a checkpoint; `None` if no writes were waiting. The
-    /// time since then is not in `stalled_time` yet.
-    stalled_since: Option<Instant>,
-    backpressure: Backpressure,
-    /// The pause that Mvcc must make before it handles the next message, if any. A pause gives the
-    /// running checkpoint time to save values.
-    hold: Hold,
-    /// Set while writes, a snapshot or a defragmentation wait for the running checkpoint.
-    hurry: Option<Hurry>,
-    /// Messages that have arrived during a pause (see `hold`). The queue stays bounded, because
-    /// each sender limits its number of unanswered messages.
-    held: VecDeque<MvccMessage>,
     inbox: ThreadInbox<MvccMessage>,
 }
 
@@ -171,78 +155,17 @@ impl Mvcc {
             settings,
             defragmentation: Defragmentation::new(metrics.defrag.clone()),
             metrics,
-            checkpoints,
+            saving: Saving::new(checkpoints),
             physical_compactions: Vec::new(),
             compaction_start_times: Vec::new(),
-            stalled_time: Duration::ZERO,
-            stalled_since: None,
-            backpressure: Backpressure::new(u64::MAX),
-            hold: Hold::None,
-            hurry: None,
-            held: VecDeque::new(),
             inbox,
         }
-    }
-
-    fn follow_budgets(&mut self) {
-        let unsaved_bytes_max = self.edges.budgets.get().unsaved_bytes;
-        self.backpressure.unsaved_bytes_max = unsaved_bytes_max;
-        // Writes slow down at half of the limit. A paced checkpoint ends before that.
-        let log_bytes = self.settings.checkpoint_policy.log_bytes;
-        self.checkpoints.policy.log_bytes = log_bytes.min(unsaved_bytes_max.saturating_mul(2) / 5);
-    }
-
-    /// Returns the next message to handle. While backpressure pauses Mvcc (see `hold`), returns
-    /// only `CheckpointWritten` and `Stop`, and queues all other messages in `held`.
-    fn next_message(&mut self, context: &mut Context<Self>) -> Option<MvccMessage> {
-        if let Some(since) = self.stalled_since.take() {
-            self.stalled_time += context.now() - since;
-        }
-        while self.hold != Hold::None
-            && let Some(message) = context.take_one(&self.inbox)
-        {
-            // These messages overtake the held messages. `CheckpointWritten` ends the pause. `Stop`
-            // may skip the held batches, because a restart replays them from the raft log.
-            if matches!(
-                message,
-                MvccMessage::CheckpointWritten(_)
-                    | MvccMessage::Stop
-                    | MvccMessage::StopCleanly { .. }
-            ) {
-                context.wake();
-                return Some(message);
-            }
-            self.held.push_back(message);
-        }
-        match self.hold {
-            Hold::Until(deadline) if context.now() < deadline => context.wake_at(deadline),
-            Hold::UntilCheckpoint => {}
-            Hold::None | Hold::Until(_) => return self.oldest_message(context),
-        }
-        // The pause continues. It counts as a stall only if it delays writes.
-        let has_held_writes =
-            self.held.iter().any(|message| matches!(message, MvccMessage::Apply(_)));
-        if has_held_writes {
-            self.stalled_since = Some(context.now());
-        }
-        None
-    }
-
-    /// Takes the oldest held message, or else the next message in the inbox.
-    fn oldest_message(&mut self, context: &Context<Self>) -> Option<MvccMessage> {
-        if let Some(message) = self.held.pop_front() {
-            // The actor runs again only if it has polled the inbox, or asks to be woken. This
-            // branch does not poll the inbox, so it must ask.
-            context.wake();
-            return Some(message);
-        }
-        context.take_one(&self.inbox)
     }
 
     /// Whether writes are delayed because checkpoints do not save values fast enough.
     #[cfg(feature = "sim")]
     pub fn is_throttling(&self) -> bool {
-        self.stalled_since.is_some()
+        self.saving.is_holding_writes()
     }
 
     /// Whether the lease exists.
@@ -288,9 +211,9 @@ impl Mvcc {
                     self.edges.failures.report_stop(Self::NAME, error.into());
                     return;
                 }
-                self.checkpoints.add_apply_time(context.now() - started);
+                self.saving.checkpoints.add_apply_time(context.now() - started);
                 // The added time may have made a checkpoint due.
-                self.checkpoints.request_if_due(&mut self.store, &self.view.get());
+                self.saving.checkpoints.request_if_due(&mut self.store, &self.view.get());
             }
             MvccMessage::Scrub { records, progress } => self.scrub(records, progress),
             MvccMessage::LeaseKeys { id, reply } => reply.send(self.store.leases().keys_of(id)),
@@ -313,21 +236,25 @@ impl Mvcc {
             MvccMessage::Install(install) => self.install(install),
             MvccMessage::Export { reply } => {
                 let view = self.view.get();
-                let meta = self.checkpoints.meta(&self.store, &view, Origin::Log);
+                let meta = self.saving.checkpoints.meta(&self.store, &view, Origin::Log);
                 reply.send(Export::new(meta, view));
             }
             MvccMessage::CheckpointWritten(checkpoint) => {
-                self.backpressure.checkpoint_written(context.now());
+                self.saving.time_checkpoint(context.now());
                 self.checkpoint_written(&checkpoint);
             }
             MvccMessage::Stop => {
                 let is_clean = false;
-                self.checkpoints.stop(&mut self.store, &self.view.get(), is_clean);
+                self.saving.checkpoints.stop(&mut self.store, &self.view.get(), is_clean);
                 context.stop();
             }
             MvccMessage::StopCleanly { is_due } => {
                 let is_clean = true;
-                is_due.send(self.checkpoints.stop(&mut self.store, &self.view.get(), is_clean));
+                is_due.send(self.saving.checkpoints.stop(
+                    &mut self.store,
+                    &self.view.get(),
+                    is_clean,
+                ));
                 context.stop();
             }
         }
@@ -340,12 +267,12 @@ impl Mvcc {
     }
 
     fn save_new_writes(&mut self, _: &mut Context<Self>) {
-        self.checkpoints.save_new_writes(&mut self.store, &self.view.get());
+        self.saving.checkpoints.save_new_writes(&mut self.store, &self.view.get());
     }
 
     fn settle_defragmentation(&mut self) {
-        if !self.checkpoints.is_freeing_disk_space() {
-            self.defragmentation.settle(self.checkpoints.released_index());
+        if !self.saving.checkpoints.is_freeing_disk_space() {
+            self.defragmentation.settle(self.saving.checkpoints.released_index());
         }
     }
 
@@ -370,12 +297,11 @@ impl Mvcc {
         let records = self.store.finish_batch();
         let view = Arc::new(self.store.view(index, term, cluster));
         if !lease_changes.is_empty() || changes_data(&self.view.get(), &view) {
-            self.checkpoints.add_write();
+            self.saving.checkpoints.add_write();
         }
         self.view.set(Arc::clone(&view));
         // The commit time also includes the time that the batch was held back for a checkpoint.
-        let commit_time = ended.elapsed() + self.stalled_time;
-        self.stalled_time = Duration::ZERO;
+        let commit_time = ended.elapsed() + self.saving.take_stalled_time();
         self.metrics.commit_seconds.observe(commit_time.as_secs_f64());
 
         for (reply, applied, ranges) in deferred_replies {
@@ -415,7 +341,7 @@ impl Mvcc {
         // Estimate the work of replaying this batch after a restart. The size in the raft log can
         // be too low: a put with `ignore_value` is a small entry, but writes a whole value.
         let replay_bytes = log_bytes.max(writes.bytes);
-        self.checkpoints.applied(replay_bytes, &mut self.store, &view);
+        self.saving.checkpoints.applied(replay_bytes, &mut self.store, &view);
         Ok(())
     }
 
@@ -560,7 +486,7 @@ impl Mvcc {
         self.view.set(Arc::clone(&view));
         self.edges.leases.send_blocking(LeaseMessage::Reset(meta.leases));
         self.send_to_hub(|| HubMessage::Replaced(Arc::clone(&view)));
-        self.checkpoints.installed(index, &mut self.store, &view);
+        self.saving.checkpoints.installed(index, &mut self.store, &view);
     }
 
     /// Handles the report that a checkpoint is durable. The saved values no longer have to stay in
@@ -574,13 +500,13 @@ impl Mvcc {
         );
         self.store.blocks_saved(&checkpoint.saved);
         self.publish_same_state();
-        if !self.checkpoints.was_due() && self.store.merge_tiny_blocks() {
+        if !self.saving.checkpoints.was_due() && self.store.merge_tiny_blocks() {
             self.wake_compactor();
         }
-        self.checkpoints.written(checkpoint);
+        self.saving.checkpoints.written(checkpoint);
         // The next checkpoint may be due already. Check now, because an idle member has no further
         // batch that would trigger the check.
-        self.checkpoints.request_if_due(&mut self.store, &self.view.get());
+        self.saving.checkpoints.request_if_due(&mut self.store, &self.view.get());
         self.settle_defragmentation();
     }
 
@@ -614,7 +540,7 @@ impl Mvcc {
         } else {
             self.refresh_view();
         }
-        self.checkpoints.request_if_due(&mut self.store, &self.view.get());
+        self.saving.checkpoints.request_if_due(&mut self.store, &self.view.get());
         self.settle_defragmentation();
         for compaction in std::mem::take(&mut self.physical_compactions) {
             // `marked` is the highest compact revision whose obsolete records are all marked dead.
@@ -645,7 +571,7 @@ impl Mvcc {
             // Only a checkpoint frees disk space, so request one now. Skip that if the disk has no
             // room for the unsaved values, which the checkpoint must also write.
             if self.defragmentation.end_scrubbing() && self.store.has_room_for_checkpoint() {
-                self.checkpoints.free_disk_space();
+                self.saving.checkpoints.free_disk_space();
             }
             for compaction_started in self.compaction_start_times.drain(..) {
                 metrics.observe_total(compaction_started.elapsed());
@@ -698,14 +624,11 @@ impl Actor for Mvcc {
     }
 
     fn step(&mut self, context: &mut Context<Self>) {
-        let Some(message) = self.next_message(context) else { return };
+        let Some(message) = self.saving.next_message(&self.inbox, context) else { return };
         let started = Instant::now();
-        self.follow_budgets();
+        self.saving.set_unsaved_bytes_max(self.edges.budgets.get().unsaved_bytes);
         self.handle(message, context);
         self.inbox.stats().record_busy_time(started);
-        let is_writing = self.checkpoints.is_writing();
-        self.hold = self.backpressure.hold(self.store.unsaved_bytes(), is_writing, context.now());
-        let is_awaited = self.backpressure.is_slowing() || self.checkpoints.is_awaited();
-        self.hurry = is_awaited.then(|| self.store.pacer().hurry());
+        self.saving.plan_pause(&self.store, context.now());
     }
 }

@@ -22,6 +22,7 @@ mod backpressure;
 mod checkpoint_schedule;
 mod defragmentation;
 mod metrics;
+mod saving;
 
 #[cfg(test)]
 mod actor_model_tests;

@@ -1,31 +1,30 @@
 //! The logic of RaftNode, without I/O. It connects raft-rs with the WAL, the state machine, the
 //! peers and the clients.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use castd_storage::snapshot::ReceivedSnapshot;
 use castd_storage::wal::Append;
 use castd_storage::{EntryId, Error, InjectedFault, LogIndex, MemberId, Term, is_injected};
 use prost::Message as _;
-use raft::eraftpb::{ConfChange, Entry, EntryType, HardState, Message, MessageType, Snapshot};
+use raft::eraftpb::{ConfChange, Entry, EntryType, Message, MessageType, Snapshot};
 use raft::{Config, RawNode, StateRole, Storage};
 
 use super::acknowledgements::Acknowledgements;
+use super::applies::Applies;
 use super::campaign::{Health, Reason, may_campaign};
 use super::coalesce::coalesce;
 use super::effects::{AcceptedSnapshot, Effects};
 use super::elections::{Elections, step_down_after_removal};
 use super::flow_control::{
-    Applying, COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX, UNCOMMITTED_BYTES_MAX,
-    compact_log, inflight_max, step_append_response,
+    COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX, UNCOMMITTED_BYTES_MAX, compact_log,
+    inflight_max, step_append_response,
 };
 use super::internals;
-use super::invariants::Durability;
 use super::log_store::LogStore;
+use super::log_writes::LogWrites;
 use super::logger::logger;
-use super::membership::{
-    Membership, awaited_removal, is_membership_change, leads_with_awaited_removal,
-};
+use super::membership::Membership;
 use super::proposals::{Expired, Proposals};
 use super::quarantine::Quarantine;
 use super::read_index::{ExpiredRead, ReadRequests, ReadRounds, step_read_index};
@@ -41,8 +40,7 @@ use super::voters::is_only_voter;
 use crate::messages::apply_loop::{Committed, CommittedEntry};
 use crate::messages::budgets::RaftBudgets;
 use crate::messages::raft_node::{
-    APPEND_WINDOW, COMMIT_WINDOW, Propose, ProposeMembers, RaftCompletion, RaftInbound,
-    RaftMessage, RaftStatus, SnapshotHold,
+    Propose, ProposeMembers, RaftCompletion, RaftInbound, RaftMessage, RaftStatus, SnapshotHold,
 };
 use crate::messages::reply::Reply;
 
@@ -57,8 +55,6 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     /// The last tick at which this member had a live leader. [`Tick::START`] if it has had none
     /// yet.
     leader_seen_at: Tick,
-    /// The last index that the state machine has applied.
-    applied: LogIndex,
     /// The connected members, each with the tick at which it connected.
     connected_since: BTreeMap<MemberId, Tick>,
     elections: Elections,
@@ -72,54 +68,10 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     membership: Membership,
     removal: Removal,
     pub(super) flow_control: FlowControl,
-    /// WAL appends that are not durable yet, in order. This includes the appends that `snapshots`
-    /// holds back while a snapshot is being installed.
-    appending: VecDeque<Appending>,
-    /// The newest term that the WAL has synced.
-    synced_term: Term,
-    /// A commit index that is not in the WAL yet. It is written with the next append, or on its own
-    /// when `is_commit_due` is set.
-    unwritten_commit: Option<UnwrittenCommit>,
-    /// Whether `unwritten_commit` should be written to the WAL now. Set at each tick, and by a
-    /// `WriteCommit` request.
-    is_commit_due: bool,
-    /// Messages that may be sent only once the WAL has stored their raft `Ready`. Oldest first.
-    held_messages: VecDeque<HeldMessages>,
-    /// Committed entries that wait to be sent to ApplyLoop, because ApplyLoop has too much
-    /// unfinished work.
-    committed: VecDeque<Entry>,
-    /// The batches of committed entries that ApplyLoop is applying, in order.
-    applying: VecDeque<Applying>,
+    log_writes: LogWrites,
+    applies: Applies,
     /// Raft messages that are ready to be sent. [`Self::process`] moves them into [`Effects`].
     outgoing: Vec<Message>,
-    durability: Durability,
-}
-
-/// A WAL append that is not durable yet.
-#[derive(Clone, Copy, Debug)]
-struct Appending {
-    ready_number: u64,
-    /// This member's term on the disk after the append.
-    term: Term,
-    /// The member whose removal waits for this append; see [`awaited_removal`]. Until the append is
-    /// durable, no entries are applied, and messages to that member are held.
-    removed: Option<MemberId>,
-}
-
-/// A raft hard state whose write to the WAL is postponed, because only its commit index changed.
-#[derive(Clone, Copy, Debug)]
-struct UnwrittenCommit {
-    hard_state: HardState,
-    /// The number of the latest raft `Ready`. It identifies the WAL append that will later write
-    /// `hard_state`.
-    ready_number: u64,
-}
-
-/// Messages that are held back until the WAL has stored the raft `Ready` numbered `ready_number`.
-#[derive(Debug)]
-struct HeldMessages {
-    ready_number: u64,
-    messages: Vec<Message>,
 }
 
 impl<S> RaftCore<S> {
@@ -147,7 +99,7 @@ impl<S> RaftCore<S> {
             ..Config::default()
         };
         let hard_state = store.initial_state()?.hard_state;
-        let durability = Durability::new(&hard_state, store.last());
+        let log_writes = LogWrites::new(&hard_state, store.last());
         let mut node = RawNode::new(&config, store, &logger())?;
         if settings.campaign_at_once && may_campaign(&node.raft, Health::default(), Reason::Start) {
             node.campaign()?;
@@ -157,28 +109,21 @@ impl<S> RaftCore<S> {
             status: RaftStatus::default(),
             now: Tick::START,
             leader_seen_at: Tick::START,
-            applied: settings.applied,
             connected_since: BTreeMap::new(),
             elections: Elections::new(&settings),
             slow_disks: SlowDisks::new(&settings),
             late_votes: LateVotes::default(),
             acknowledgements: Acknowledgements::default(),
             quarantine: None,
-            is_commit_due: false,
             proposals: Proposals::new(&settings),
             reads: ReadRequests::new(&settings),
             snapshots: Snapshots::default(),
             membership: Membership::default(),
             removal: Removal::default(),
             flow_control: FlowControl::new(settings.budgets),
-            appending: VecDeque::new(),
-            synced_term: Term::new(hard_state.term),
-            unwritten_commit: None,
-            held_messages: VecDeque::new(),
-            committed: VecDeque::new(),
-            applying: VecDeque::new(),
+            log_writes,
+            applies: Applies::new(settings.applied),
             outgoing: Vec::new(),
-            durability,
             settings,
         })
     }
@@ -215,7 +160,7 @@ impl<S> RaftCore<S> {
                     );
                 }
                 RaftMessage::WriteCommit(reply) => {
-                    self.is_commit_due = true;
+                    self.log_writes.is_commit_due = true;
                     // The caller may have stopped waiting; ignore the error.
                     let _ = reply.send(());
                 }
@@ -332,7 +277,9 @@ impl<S> RaftCore<S> {
     fn step_append(&mut self, append: Message) {
         self.slow_disks.record_commit(&self.node.raft, &append);
         let raft = &self.node.raft;
-        if let Some(append) = self.flow_control.admit_append(append, raft, self.applied, self.now) {
+        if let Some(append) =
+            self.flow_control.admit_append(append, raft, self.applies.applied(), self.now)
+        {
             self.acknowledgements.step_append(&mut self.node, append);
         }
     }
@@ -364,10 +311,13 @@ impl<S> RaftCore<S> {
     pub fn complete(&mut self, completion: RaftCompletion, effects: &mut Effects<S>) {
         match completion {
             RaftCompletion::Persisted { ready } => self.finish_appends(ready),
-            RaftCompletion::Applied { index } => self.finish_apply(index),
+            RaftCompletion::Applied { index } => {
+                self.applies.finish(index);
+                self.advance_apply();
+            }
             RaftCompletion::CheckpointWritten { index } => {
                 debug_assert!(
-                    index <= self.applied,
+                    index <= self.applies.applied(),
                     "a checkpoint at {index} has entries that are not applied"
                 );
                 effects.release = Some(index);
@@ -393,11 +343,14 @@ impl<S> RaftCore<S> {
         if validation::has_live_leader(&self.node.raft) {
             self.leader_seen_at = self.now;
         }
-        self.is_commit_due = true;
+        self.log_writes.is_commit_due = true;
         self.flow_control.tick();
         let store_load = StoreLoad {
             is_installing_snapshot: self.snapshots.is_busy(),
-            is_backlog_full: self.flow_control.room_to_propose(&self.node.raft, self.applied) == 0,
+            is_backlog_full: self
+                .flow_control
+                .room_to_propose(&self.node.raft, self.applies.applied())
+                == 0,
         };
         self.slow_disks.tick(&mut self.node, &self.connected_since, store_load);
         if let Some(quarantine) = &mut self.quarantine {
@@ -461,7 +414,8 @@ impl<S> RaftCore<S> {
         self.elections.failover.campaign_if_due(&mut self.node, health, self.now);
         self.elections.redirect_transfer(&mut self.node, &self.connected_since);
         loop {
-            let room_bytes = self.flow_control.room_to_propose(&self.node.raft, self.applied);
+            let room_bytes =
+                self.flow_control.room_to_propose(&self.node.raft, self.applies.applied());
             self.proposals.propose(
                 &mut self.node,
                 &self.connected_since,
@@ -473,11 +427,12 @@ impl<S> RaftCore<S> {
                 break;
             }
         }
-        if std::mem::take(&mut self.is_commit_due) {
-            self.write_commit(effects);
+        if let Some(append) = self.log_writes.begin_commit(self.snapshots.is_busy()) {
+            self.send_append(append, effects);
         }
-        self.take_urgent_messages();
-        self.hold_messages_to_removed_member();
+        let is_disk_stalled = self.slow_disks.own.is_stalled();
+        self.log_writes.take_urgent_messages(&mut self.node, is_disk_stalled, &mut self.outgoing);
+        self.log_writes.hold_messages_to_removed_member(&mut self.outgoing);
         // Reads must not wait for the disk, but no `Ready` is taken while too many appends are
         // unfinished. So take the confirmed read indexes directly from raft.
         for state in internals::take_read_states(&mut self.node) {
@@ -486,7 +441,7 @@ impl<S> RaftCore<S> {
         self.send_committed(effects);
         self.proposals.fail_sent_to_gone_leader(&self.node.raft);
         let waits_for_apply = !is_injected(InjectedFault::ReadNotAwaited);
-        let readable_index = if waits_for_apply { self.applied } else { LogIndex::MAX };
+        let readable_index = if waits_for_apply { self.applies.applied() } else { LogIndex::MAX };
         self.reads.answer(readable_index);
         self.update_status(effects);
         self.elections.answer_transfers(&self.node.raft, self.now);
@@ -503,41 +458,16 @@ impl<S> RaftCore<S> {
     /// Number of messages that wait for the disk.
     #[cfg(test)]
     pub(super) fn waiting_messages(&self) -> usize {
-        let held: usize = self.held_messages.iter().map(|held| held.messages.len()).sum();
-        held + self.node.raft.msgs.len()
+        self.log_writes.held_count() + self.node.raft.msgs.len()
     }
 
     fn check_invariants(&self) {
-        // The mailboxes of WalWriter, ApplyLoop and RaftNode are sized for these limits, so
-        // exceeding a limit could overflow a mailbox.
-        assert!(self.appending.len() <= APPEND_WINDOW, "too many appends are not confirmed");
-        assert!(self.applying.len() <= COMMIT_WINDOW, "too many batches are not applied");
         debug_assert!(
-            self.applied <= self.node.raft.committed_index(),
+            self.applies.applied() <= self.node.raft.committed_index(),
             "entry {} is applied but not committed",
-            self.applied
+            self.applies.applied()
         );
-        self.durability.check(&self.outgoing);
-    }
-
-    /// Writes the postponed commit index to the WAL, without a sync, unless an append or a snapshot
-    /// is in progress.
-    ///
-    /// The written commit index matters when the data is exported to etcd: etcd's
-    /// `--force-new-cluster` drops all entries after that index.
-    fn write_commit(&mut self, effects: &mut Effects<S>) {
-        let is_idle = self.appending.is_empty() && !self.snapshots.is_busy();
-        if !is_idle {
-            return;
-        }
-        let Some(UnwrittenCommit { hard_state, ready_number }) = self.unwritten_commit.take()
-        else {
-            return;
-        };
-        self.appending.push_back(Appending { ready_number, term: self.synced_term, removed: None });
-        let hard_state = Some(hard_state);
-        let append = Append { ready_number, entries: Vec::new(), hard_state, must_sync: false };
-        self.send_append(append, effects);
+        self.log_writes.check_invariants(&self.outgoing);
     }
 
     fn send_append(&mut self, append: Append, effects: &mut Effects<S>) {
@@ -560,178 +490,62 @@ impl<S> RaftCore<S> {
         }
     }
 
-    /// Handles raft's pending `Ready`s until none is left, or until [`APPEND_WINDOW`] appends are
-    /// outstanding. Returns whether it handled any.
+    /// Handles raft's pending `Ready`s until none is left, or until WalWriter has no room.
+    /// Returns whether it handled any.
     fn take_readies(&mut self, effects: &mut Effects<S>) -> bool {
         if self.slow_disks.own.is_stalled() {
             // Each heartbeat makes a `Ready`, which would stay in memory until the disk answers.
             return false;
         }
         let mut taken = false;
-        while self.node.has_ready() && self.appending.len() < APPEND_WINDOW {
+        while self.node.has_ready() && self.log_writes.has_room() {
             self.take_ready(effects);
             taken = true;
         }
         taken
     }
 
-    /// Handles raft's next `Ready`, and passes its entries and hard state to the WAL. Messages such
-    /// as votes and acknowledgements are held back until that append is durable.
+    /// Handles raft's next `Ready`.
     fn take_ready(&mut self, effects: &mut Effects<S>) {
         let mut ready = self.node.ready();
-        let ready_number = ready.number();
-        let mut messages = ready.take_messages();
-        if self.is_term_synced() {
-            self.outgoing.append(&mut messages);
-        }
         for state in ready.take_read_states() {
             self.reads.confirm(&state.request_ctx, LogIndex::new(state.index));
         }
         if !ready.snapshot().is_empty() {
             self.begin_install(ready.snapshot(), effects);
         }
-        // The commit index of a membership change must be synced. Otherwise a crash brings back the
-        // old configuration, whose quorum may need a member that has already exited.
-        let commits_membership = ready.committed_entries().iter().any(is_membership_change);
-        let removed = awaited_removal(&self.node.raft, ready.committed_entries());
-        self.committed.extend(ready.take_committed_entries());
-        let entries = ready.take_entries();
-        let overwritten = self.node.mut_store().append(entries.clone());
+        let overwritten = self.node.mut_store().append(ready.entries().clone());
         self.proposals.record_overwritten(&overwritten);
-        self.proposals.record_logged(&entries);
-        // The hard state of this `Ready` replaces a hard state whose write was postponed. Writing
-        // the postponed hard state later could overwrite a newer term.
-        let postponed = self.unwritten_commit.take().map(|commit| commit.hard_state);
-        let hard_state = ready.hs().copied().or(postponed);
-        let is_hard_state_only = entries.is_empty() && ready.snapshot().is_empty();
-        let skips_write = is_hard_state_only && is_injected(InjectedFault::HardStateNotWritten);
-        let must_sync = (ready.must_sync() || commits_membership) && !skips_write;
-        // Send the urgent messages now. The rest must wait until this `Ready` is durable.
-        messages.extend(self.send_urgent(ready.take_persisted_messages()));
-        self.node.advance_append_async(ready);
-
-        if entries.is_empty() && !must_sync {
-            // At most the commit index changed. Writing it can be postponed, because raft learns
-            // the commit index again after a crash.
-            self.unwritten_commit =
-                hard_state.map(|hard_state| UnwrittenCommit { hard_state, ready_number });
-            if self.appending.is_empty() {
-                self.node.on_persist_ready(ready_number);
-                self.outgoing.extend(messages);
-            } else {
-                self.held_messages.push_back(HeldMessages { ready_number, messages });
-            }
-            return;
-        }
-        self.held_messages.push_back(HeldMessages { ready_number, messages });
-        let raft = &self.node.raft;
-        self.appending.push_back(Appending { ready_number, term: raft.current_term(), removed });
-        self.durability.record_append(ready_number, &raft.hard_state(), raft.last_index());
-        let append = Append { ready_number, entries, hard_state, must_sync };
-        if let Some(append) = self.snapshots.pass_or_hold_append(append) {
+        self.proposals.record_logged(ready.entries());
+        let committed = ready.take_committed_entries();
+        let append = self.log_writes.begin(&mut self.node, ready, &committed, &mut self.outgoing);
+        self.applies.add(committed);
+        if let Some(append) = append.and_then(|it| self.snapshots.pass_or_hold_append(it)) {
             self.send_append(append, effects);
         }
     }
 
-    /// Whether the current term is on the disk. A leader's vote is written together with its term.
-    ///
-    /// raft-rs counts a candidate's own vote at once, so an only voter leads before that write. It
-    /// must send nothing yet: after a crash it would lead the same term again, with other entries.
-    fn is_term_synced(&self) -> bool {
-        self.synced_term == self.node.raft.current_term()
-            || is_injected(InjectedFault::TermNotSynced)
-    }
-
-    /// Sends the messages that need not wait for the disk; see [`is_urgent`]. Returns the remaining
-    /// messages.
-    fn send_urgent(&mut self, messages: Vec<Message>) -> Vec<Message> {
-        let sends_all = is_injected(InjectedFault::AnsweredBeforeWritten);
-        let (urgent, others): (Vec<_>, _) =
-            messages.into_iter().partition(|message| sends_all || is_urgent(message));
-        self.outgoing.extend(urgent);
-        others
-    }
-
-    /// Sends the messages that must not wait for the disk: all messages of a leader whose term is
-    /// synced, and a follower's urgent messages.
-    ///
-    /// They are taken directly from raft, because no `Ready` is taken while [`APPEND_WINDOW`]
-    /// appends are outstanding.
-    fn take_urgent_messages(&mut self) {
-        if leads_with_awaited_removal(&self.node.raft) {
-            // The messages may tell a member that its removal is committed. Leave them for the next
-            // `Ready`, whose append stores that commit.
-            return;
-        }
-        let mut messages = std::mem::take(internals::unsent_messages(&mut self.node));
-        if self.node.raft.state != StateRole::Leader {
-            messages = self.send_urgent(messages);
-        } else if self.is_term_synced() {
-            self.outgoing.append(&mut messages);
-        }
-        // Put the remaining messages back, so that raft's next `Ready` includes them. Behind a
-        // stalled disk they would pile up, so they are dropped, and raft asks for them again.
-        if !self.slow_disks.own.is_stalled() {
-            *internals::unsent_messages(&mut self.node) = messages;
-        }
-    }
-
-    /// Holds back the messages to a removed member until this member has synced the removal's
-    /// commit index. The removed member exits as soon as it learns that its removal is committed.
-    fn hold_messages_to_removed_member(&mut self) {
-        for append in &self.appending {
-            let Some(removed) = append.removed else { continue };
-            let is_for_append = |held: &&mut HeldMessages| held.ready_number == append.ready_number;
-            if let Some(held) = self.held_messages.iter_mut().find(is_for_append) {
-                let is_to_removed = |message: &mut Message| message.to == removed.get();
-                held.messages.extend(self.outgoing.extract_if(.., is_to_removed));
-            }
-        }
-    }
-
-    /// Records that the appends of all `Ready`s up to `ready_number` are durable, and sends the
-    /// messages that waited for them.
+    /// Records that the appends of all `Ready`s up to `ready_number` are durable.
     fn finish_appends(&mut self, ready_number: u64) {
-        self.durability.record_synced(ready_number);
         self.slow_disks.own.finish_appends(ready_number);
-        while let Some(append) = self.appending.pop_front_if(|it| it.ready_number <= ready_number) {
-            self.synced_term = append.term;
-        }
-        // Find the last durable `Ready`. A `Ready` with nothing to write has no append of its own,
-        // and counts as durable once all earlier appends are durable. So every `Ready` before the
-        // next unfinished append is durable.
-        let before_next_append =
-            self.appending.front().map_or(u64::MAX, |next| next.ready_number - 1);
-        let mut durable = ready_number;
-        for held in &self.held_messages {
-            if held.ready_number > before_next_append {
-                break;
-            }
-            durable = durable.max(held.ready_number);
-        }
-        self.node.on_persist_ready(durable);
-        while let Some(held) = self.held_messages.pop_front_if(|held| held.ready_number <= durable)
-        {
-            self.outgoing.extend(held.messages);
-        }
+        self.log_writes.finish(&mut self.node, ready_number, &mut self.outgoing);
         self.advance_apply();
     }
 
-    /// Sends committed entries to ApplyLoop, in batches, as long as flow control allows another
-    /// batch.
+    /// Sends committed entries to ApplyLoop, as long as it has room for another batch.
     fn send_committed(&mut self, effects: &mut Effects<S>) {
-        if self.appending.iter().any(|append| append.removed.is_some()) {
+        if self.log_writes.is_syncing_removal() {
             return;
         }
-        while let Some(size) = self.flow_control.next_batch(&self.committed, &self.applying) {
-            let committed: Vec<Entry> = self.committed.drain(..size.entries).collect();
-            let last = committed.last().map_or(LogIndex::ZERO, |entry| LogIndex::new(entry.index));
-            // The batch must directly follow the previous batch, except during a snapshot.
-            let previous = self.applying.back().map_or(self.applied, |batch| batch.last_index);
+        loop {
+            let previous = self.applies.last_sent();
+            let bytes_max = self.settings.budgets.applying_bytes;
+            let Some(committed) = self.applies.begin_batch(bytes_max) else { return };
+            let last = self.applies.last_sent();
             debug_assert!(
-                self.snapshots.is_busy() || last == previous + size.entries as u64,
+                self.snapshots.is_busy() || last == previous + committed.len() as u64,
                 "{} entries up to {last} do not continue the entries up to {previous}",
-                size.entries
+                committed.len()
             );
             self.membership.record_committed(&committed);
             let mut entries = Vec::with_capacity(committed.len());
@@ -741,17 +555,7 @@ impl<S> RaftCore<S> {
             }
             effects.committed.push(Committed { entries });
             self.proposals.fail_overwritten(last);
-            self.applying.push_back(Applying { last_index: last, bytes: size.bytes });
         }
-    }
-
-    /// Records that the state machine has applied the log up to `index`.
-    fn finish_apply(&mut self, index: LogIndex) {
-        while self.applying.front().is_some_and(|batch| batch.last_index <= index) {
-            self.applying.pop_front();
-        }
-        self.applied = self.applied.max(index);
-        self.advance_apply();
     }
 
     /// Tells raft the applied index, and compacts the log in memory.
@@ -761,7 +565,8 @@ impl<S> RaftCore<S> {
     fn advance_apply(&mut self) {
         let raft = &self.node.raft;
         self.snapshots.log_persisted(raft.persisted_index());
-        let applied = self.applied.min(raft.committed_index()).min(raft.persisted_index());
+        let applied =
+            self.applies.applied().min(raft.committed_index()).min(raft.persisted_index());
         if applied <= raft.applied_index() {
             return;
         }
@@ -785,7 +590,7 @@ impl<S> RaftCore<S> {
         self.node.mut_store().reset(EntryId { index, term }, metadata.get_conf_state().clone());
         // Drop the committed entries and membership changes that are not applied yet, because the
         // snapshot already includes them.
-        self.committed.clear();
+        self.applies.begin_install();
         self.membership.clear();
         self.proposals.forget_overwritten(index);
         effects.install = Some(AcceptedSnapshot { index, term, state });
@@ -800,8 +605,7 @@ impl<S> RaftCore<S> {
             return;
         };
         tracing::info!(index = index.get(), "applied snapshot");
-        self.applied = self.applied.max(index);
-        self.applying.clear();
+        self.applies.finish_install(index);
         if !is_injected(InjectedFault::SnapshotWithoutMarker) {
             effects.marker = Some(marker);
         }
@@ -817,7 +621,8 @@ impl<S> RaftCore<S> {
             // already uses the snapshot's configuration.
             return;
         }
-        if let Err(reason) = self.membership.apply(&mut self.node, changes, self.applied) {
+        if let Err(reason) = self.membership.apply(&mut self.node, changes, self.applies.applied())
+        {
             effects.fatal = Some(reason);
             return;
         }
@@ -869,7 +674,7 @@ impl<S> RaftCore<S> {
         let leader = self.elections.presumed_leader(&self.node.raft);
         // The next leader applies all entries of earlier terms before it renews a lease.
         let is_leader = self.node.raft.state == StateRole::Leader;
-        let settled = if is_leader { self.applied } else { LogIndex::MAX };
+        let settled = if is_leader { self.applies.applied() } else { LogIndex::MAX };
         self.proposals.revocations.forget_up_to(settled);
         let mut next = RaftStatus {
             unapplied_revocations: self.proposals.revocations.leases(),
@@ -880,7 +685,7 @@ impl<S> RaftCore<S> {
             is_stalled: self.slow_disks.own.is_stalled(),
             is_left_behind: self.slow_disks.is_left_behind(&self.node.raft),
             is_directory_lost: self.proposals.is_directory_lost,
-            ..self.status.next(&self.node.raft, leader, self.applied)
+            ..self.status.next(&self.node.raft, leader, self.applies.applied())
         };
         if next.leader_changes > self.status.leader_changes {
             self.elections.elected_at = self.now;
@@ -892,22 +697,6 @@ impl<S> RaftCore<S> {
             self.status = next.clone();
             effects.status = Some(next);
         }
-    }
-}
-
-/// Whether a follower may send this message before its log is durable.
-///
-/// A heartbeat response is safe to send, because it only confirms who leads in the current term,
-/// and a crash of the follower cannot make that wrong. Forwarded proposals and read index messages
-/// are safe, because they promise nothing about the log.
-///
-/// The exception is the response to a leader that announces its own removal. That leader exits when
-/// it gets the response, so the follower must first sync the removal's commit index.
-fn is_urgent(message: &Message) -> bool {
-    match message.msg_type() {
-        MessageType::MsgHeartbeatResponse => !answers_removal(message),
-        MessageType::MsgPropose | MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => true,
-        _ => false,
     }
 }
 

@@ -2,11 +2,11 @@
 //! disk, a state machine or a slow follower. Another decides how long applied entries stay in
 //! memory for followers that still need them.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use castd_storage::{LogIndex, MemberId};
 use prost::Message as _;
-use raft::eraftpb::{Entry, Message, MessageType};
+use raft::eraftpb::{Message, MessageType};
 use raft::{Progress, ProgressState, Raft, RawNode, StateRole};
 
 use super::internals;
@@ -15,7 +15,6 @@ use super::settings::RaftSettings;
 use super::tick::Tick;
 use super::typed::TypedRaft;
 use crate::messages::budgets::RaftBudgets;
-use crate::messages::raft_node::COMMIT_WINDOW;
 
 /// Maximum bytes of committed entries in one raft `Ready`.
 pub(super) const COMMITTED_BYTES_MAX: u64 = 16 << 20;
@@ -37,22 +36,6 @@ const REPEATED_PROBE_BYTES_MAX: usize = 16 << 10;
 /// cover the proposals that other members forward.
 pub(super) const UNCOMMITTED_BYTES_MAX: u64 = 512 << 20;
 
-/// A batch of committed entries that was sent to ApplyLoop and is not applied yet.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Applying {
-    pub(super) last_index: LogIndex,
-    /// Bytes of the entries' data.
-    pub(super) bytes: u64,
-}
-
-/// The size of a batch of committed entries.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct BatchSize {
-    pub(super) entries: usize,
-    /// Bytes of the entries' data.
-    pub(super) bytes: u64,
-}
-
 /// Flow control between this member and its peers.
 #[derive(Debug)]
 pub(super) struct FlowControl {
@@ -73,38 +56,6 @@ impl FlowControl {
 
     pub(super) fn tick(&mut self) {
         self.responded.clear();
-    }
-
-    /// Chooses how many entries from the front of `committed` go into ApplyLoop's next batch.
-    ///
-    /// Returns `None` if `committed` is empty, or if `applying` already has too many batches or too
-    /// many bytes. Two batches of any size are always allowed, so that one batch can be decoded
-    /// while the other is applied.
-    pub(super) fn next_batch(
-        &self,
-        committed: &VecDeque<Entry>,
-        applying: &VecDeque<Applying>,
-    ) -> Option<BatchSize> {
-        if committed.is_empty() || applying.len() >= COMMIT_WINDOW {
-            return None;
-        }
-        let bytes_max = self.budgets.applying_bytes;
-        if applying.len() >= 2 {
-            let applying_bytes: u64 = applying.iter().map(|batch| batch.bytes).sum();
-            if applying_bytes >= bytes_max {
-                return None;
-            }
-        }
-        let mut batch = BatchSize::default();
-        for entry in committed {
-            // A batch ends once it exceeds a quarter of the byte limit.
-            if batch.bytes > bytes_max / 4 {
-                break;
-            }
-            batch.entries += 1;
-            batch.bytes += entry.data.len() as u64;
-        }
-        Some(batch)
     }
 
     /// How many bytes of entries this member may propose now.

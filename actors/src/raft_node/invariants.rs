@@ -1,7 +1,7 @@
 //! Checks that a member acknowledges entries and casts votes only after they are on its disk, and
 //! that a leader sends nothing before its term and its own vote are there.
 //!
-//! RaftCore holds back such messages until the WAL has stored their raft `Ready`. This check is
+//! `log_writes` holds back such messages until the WAL has stored their raft `Ready`. This check is
 //! independent of that logic: it compares the content of each message with the state that the WAL
 //! has confirmed. The check runs only with debug assertions, because input from a peer could make
 //! it panic.

@@ -18,6 +18,7 @@
 
 mod acknowledgements;
 mod actor;
+mod applies;
 mod campaign;
 mod coalesce;
 mod core;
@@ -28,6 +29,7 @@ mod flow_control;
 mod internals;
 mod invariants;
 mod log_store;
+mod log_writes;
 mod logger;
 mod membership;
 mod metrics;
