@@ -55,7 +55,8 @@ fn start_with(dir: &Path, config: &ActorSystemConfig) -> (ActorSystem, Running) 
     let dir = RealDataDir { disk: RealDisk::default(), wal, snap: dir.join("snap"), values };
     let opened = open(&dir, identity, &InitialState::Bootstrap(bootstrap), false)
         .expect("the directory is usable");
-    start(opened, config).expect("the actors start")
+    let (actors, running, _) = start(opened, config).expect("the actors start");
+    (actors, running)
 }
 
 /// Stops the member, so that its directory can be opened again.

@@ -4,8 +4,7 @@ use std::io;
 
 use castd_actors::actor_system::StartError;
 use castd_actors::actor_system::data_dir::OpenError;
-use castd_actors::messages::cluster_monitor::InitialCheckError;
-use castd_actors::messages::storage_monitor::StorageExit;
+use castd_actors::messages::exit::Inconsistency;
 use castd_storage::damage::Damage;
 use castd_storage::failure::is_disk_full;
 use castd_storage::pinned::{DirLost, DirReplaced};
@@ -82,7 +81,7 @@ pub enum RunError {
     Removed,
     /// This member's store differs from its peers' stores.
     #[error(transparent)]
-    Corrupt(#[from] InitialCheckError),
+    Corrupt(#[from] Inconsistency),
     /// A certificate or key cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -112,16 +111,6 @@ fn advice_for(lost: &DirLost) -> &'static str {
     match lost {
         DirLost::Missing(_) => "put it back, or replace this member with 'castd join'",
         DirLost::Forbidden(_) => "correct the owner or the mode, also of all files in it",
-    }
-}
-
-impl From<StorageExit> for RunError {
-    fn from(exit: StorageExit) -> Self {
-        match exit {
-            StorageExit::Damaged(damage) => Self::Damaged(damage),
-            StorageExit::Replaced(replaced) => Self::DirReplaced(replaced),
-            StorageExit::Lost(lost) => Self::DirLost(lost),
-        }
     }
 }
 

@@ -15,21 +15,37 @@ use crate::data_dir::disk_space::DiskSpace;
 /// How long the exit waits for a blocked output, or for the host's exit handlers.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) fn fatal_report(config: &Config, owns_process: bool) -> FatalReport {
-    let disk = DiskSpace::new(config);
-    Arc::new(move |actor, Failure { reason, is_disk_full }| {
-        let advice = is_disk_full.then(|| disk.advice());
+/// Logs why an actor has failed, and ends the process.
+#[derive(Clone)]
+pub(super) struct Fatal {
+    disk: Arc<DiskSpace>,
+    owns_process: bool,
+}
+
+impl Fatal {
+    pub(super) fn new(config: &Config, owns_process: bool) -> Self {
+        Self { disk: Arc::new(DiskSpace::new(config)), owns_process }
+    }
+
+    pub(super) fn panic_report(&self) -> FatalReport {
+        let fatal = self.clone();
+        Arc::new(move |actor, failure| fatal.end_process(actor, failure))
+    }
+
+    pub(super) fn end_process(&self, actor: &'static str, failure: Failure) -> ! {
+        let Failure { reason, is_disk_full } = failure;
+        let advice = is_disk_full.then(|| self.disk.advice());
         let log = || {
             tracing::error!(target: FATAL, actor, error = reason, advice, "actor failed; exiting");
         };
-        if owns_process && tracing::event_enabled!(target: FATAL, tracing::Level::ERROR) {
+        if self.owns_process && tracing::event_enabled!(target: FATAL, tracing::Level::ERROR) {
             log();
         } else {
             let advice = advice.as_ref().map(|text| format!("; {text}")).unwrap_or_default();
             log_and_print(log, &format!("castd: {actor} failed; exiting: {reason}{advice}\n"));
         }
         std::process::exit(1);
-    })
+    }
 }
 
 /// The exit loses a line that the host's subscriber has buffered, so the line also goes to stderr.

@@ -13,7 +13,7 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::RunError;
-use super::fatal::fatal_report;
+use super::fatal::Fatal;
 use super::run::{Control, Ending, Launch, Status, run};
 use super::shutdown::Held;
 use super::temporary::Temporary;
@@ -181,7 +181,7 @@ impl Member {
             };
             let mut held = Held::default();
             // A panic must be reported before the channels close, or the program would exit first.
-            let fatal = fatal_report(&config, launch.owns_process);
+            let fatal = Fatal::new(&config, launch.owns_process).panic_report();
             let running = run(&config, launch, &control, &mut held);
             let _ = ending_sender.send(fail_stop("member", &fatal, || system.block_on(running)));
             drop(control);

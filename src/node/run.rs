@@ -5,19 +5,20 @@ use std::time::{Duration, SystemTime};
 use castd_actors::actor_system::data_dir::{InitialState, OpenError, Opened, RealDataDir, open};
 use castd_actors::actor_system::{ActorSystem, StartError, start};
 use castd_actors::messages::cluster_monitor::Quarantine;
+use castd_actors::messages::exit::{Exit, ExitReceiver};
 use castd_actors::peer_transport::Dialer;
 use castd_storage::cluster::ClusterState;
 use castd_storage::disk::RealDisk;
 use castd_storage::wal::{self, Identity};
 use castd_storage::{ClusterId, MemberId};
 use futures_util::FutureExt;
-use futures_util::future::{join3, try_join};
+use futures_util::future::join3;
 use prometheus::Registry;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::actor_settings::{actor_system_config, directories, monitor_settings, peer_config};
-use super::fatal::fatal_report;
+use super::fatal::Fatal;
 use super::options::server_options;
 use super::replayed_tokens::Absence;
 use super::shutdown::{Held, inform_watchers, transfer_leadership};
@@ -171,9 +172,16 @@ async fn run_member(
     register_features(&registry, config.features.iter().copied())?;
     let peers = peer_config(config, dialer.clone(), &plan, &options);
     let monitor = monitor_settings(config, &disk, needs_migration)?;
-    let fatal = fatal_report(config, owns_process);
-    let mut actors_config =
-        actor_system_config(config, &plan, &memory, &registry, peers, monitor, fatal);
+    let fatal = Fatal::new(config, owns_process);
+    let mut actors_config = actor_system_config(
+        config,
+        &plan,
+        &memory,
+        &registry,
+        peers,
+        monitor,
+        fatal.panic_report(),
+    );
     if is_temporary {
         actors_config.checkpoint_policy.save_interval = None;
     }
@@ -196,7 +204,7 @@ async fn run_member(
     }
     let mut arbiters =
         held.network.start(c"network", plan.network_threads).map_err(StartError::Thread)?;
-    let (actors, running) = start(opened, &actors_config)?;
+    let (actors, running, mut exits) = start(opened, &actors_config)?;
     drop(owner_guard);
     let running = held.actors.insert(running);
     // From here on, raft's status shows whether the start makes progress.
@@ -230,15 +238,18 @@ async fn run_member(
     let duties = Duties { sampler: &sampler, absence: &absence, disk: &disk, check_hashes };
     let ending = tokio::select! {
         () = control.stop.cancelled() => Ending::Requested,
-        () = wait_until_removed(&actors, config) => Ending::Removed,
-        Err(error) = serve_clients(&actors, config, &server, duties, on_ready) => return Err(error),
+        exit = exits.next() => ending_of(exit, &fatal)?,
+        never = serve_clients(&actors, config, &server, duties, on_ready) => never,
         never = clocks::compare_periodically(&actors, &dialer) => never,
-        exit = running.storage_exit() => return Err(exit.into()),
     };
 
     let was_serving = server.is_accepting_clients();
     control.status.send_modify(|status| status.is_stopping = true);
-    stop(&actors, server, ending, config, control, held).await;
+    tokio::select! {
+        biased;
+        never = end_process_at_failure(&mut exits, &fatal) => never,
+        () = stop(&actors, server, ending, config, control, held) => {}
+    }
     if let Some(traces) = options.services.traces {
         traces.stop().await;
     }
@@ -246,6 +257,28 @@ async fn run_member(
         // The member never served clients, so it had already been removed before this start.
         Ending::Removed if !was_serving => Err(RunError::Removed),
         ending => Ok(ending),
+    }
+}
+
+/// What follows from an actor's exit.
+fn ending_of(exit: Exit, fatal: &Fatal) -> Result<Ending, RunError> {
+    match exit {
+        Exit::Failed { actor, failure } => fatal.end_process(actor, failure),
+        Exit::Damaged(damage) => Err(damage.into()),
+        Exit::Replaced(replaced) => Err(replaced.into()),
+        Exit::Lost(lost) => Err(lost.into()),
+        Exit::Inconsistent(inconsistency) => Err(inconsistency.into()),
+        Exit::Removed => Ok(Ending::Removed),
+    }
+}
+
+/// Receives the exits during a stop. Only a failure counts then, since the stop may wait for the
+/// failed actor.
+async fn end_process_at_failure(exits: &mut ExitReceiver, fatal: &Fatal) -> ! {
+    loop {
+        if let Exit::Failed { actor, failure } = exits.next().await {
+            fatal.end_process(actor, failure);
+        }
     }
 }
 
@@ -375,7 +408,7 @@ async fn serve_clients(
     server: &ServerHandle,
     duties: Duties<'_>,
     on_ready: impl FnOnce(),
-) -> Result<!, RunError> {
+) -> ! {
     let Duties { sampler, absence, disk, check_hashes } = duties;
     let catching_up = async {
         // Publishing goes through the log. So when it returns, this member has applied all entries
@@ -393,9 +426,9 @@ async fn serve_clients(
         let is_undecided = actors.quarantine() == Quarantine::Undecided;
         let catch_up_timeout = if is_undecided { config.request_timeout() } else { Duration::MAX };
         let _ = tokio::time::timeout(catch_up_timeout, catching_up.clone()).await;
-        actors.begin_checks(check_hashes).await
+        actors.begin_checks(check_hashes).await;
     };
-    try_join(catching_up.clone().map(Ok), corruption_check).await?;
+    tokio::join!(catching_up.clone(), corruption_check);
     warn_if_alone(config, actors.view().cluster());
     // After `castd join`, wait for the promotion to a voter before accepting clients, but for at
     // most one request timeout. A learner would refuse the requests of clients that have already
@@ -417,7 +450,6 @@ async fn serve_clients(
         (never, ..) = tasks => never,
         never = absence.record_time_periodically(actors) => never,
         never = full_memory::log_changes(actors) => never,
-        error = actors.wait_for_failed_check() => Err(error.into()),
     }
 }
 
@@ -435,10 +467,10 @@ async fn publish_attributes(actors: &ActorSystem, config: &Config) {
     );
 }
 
-/// Waits until this member is removed from its cluster, and then a little longer. The extra time
-/// lets the member replicate the removal to its peers, and respond to the client that requested the
+/// Waits until this member has applied its removal, and then a little longer. The extra time lets
+/// the member replicate the removal to its peers, and respond to the client that requested the
 /// removal.
-async fn wait_until_removed(actors: &ActorSystem, config: &Config) {
+async fn finish_removal(actors: &ActorSystem, config: &Config) {
     let raft = actors.raft();
     raft.wait_until_removed().await;
     tracing::warn!(error = %RunError::Removed, "server error");
@@ -470,6 +502,7 @@ async fn stop(
             held.stop_actors_cleanly().await;
         }
         Ending::Removed => {
+            control.stop.run_until_cancelled(finish_removal(actors, config)).await;
             // Pending requests can never complete on a removed member.
             drop(server);
             held.stop_actors();

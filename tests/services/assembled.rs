@@ -65,7 +65,7 @@ pub async fn start_in_cluster(
     let values = Arc::new(castd_storage::block_file::ValueCache::without_metrics(1 << 20));
     let dir = RealDataDir { disk: RealDisk::default(), wal, snap: dir.join("snap"), values };
     let opened = open(&dir, identity, &InitialState::Bootstrap(bootstrap), false).unwrap();
-    let (actors, running) = actor_system::start(opened, &config).unwrap();
+    let (actors, running, _) = actor_system::start(opened, &config).unwrap();
     if actors.view().cluster().members.len() == 1 {
         actors.read_index().await.unwrap();
     }

@@ -12,6 +12,7 @@ use castd_storage::block_file::BlockFiles;
 use castd_storage::checkpoint::CheckpointStore;
 use castd_storage::cluster::ClusterState;
 use castd_storage::cluster_version::Version;
+use castd_storage::damage::Damage;
 use castd_storage::disk::Disk;
 use castd_storage::log_entry::first_proposal_id;
 use castd_storage::mvcc::{HashKv, LeaseMeta, Store, View};
@@ -19,7 +20,7 @@ use castd_storage::v2::V2Store;
 use castd_storage::wal::{Identity, Wal};
 use castd_storage::{LogIndex, MemberId};
 use prometheus::Registry;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::Semaphore;
 
 use super::config::{ActorSystemConfig, PeerConfig};
 use super::handle::Shared;
@@ -33,7 +34,7 @@ use crate::checkpointer::{CheckpointEdges, CheckpointMetrics, Checkpointer};
 use crate::cluster_monitor::{ClusterMonitor, MonitorEdges, MonitorMetrics};
 use crate::compactor::{Compactor, CompactorEdges, CompactorSettings, Schedule};
 use crate::framework::{
-    Clock, FatalReport, Inbox, MailboxRegistry, Published, Publisher, ThreadInbox, ThreadMailbox,
+    Clock, Inbox, MailboxRegistry, Published, Publisher, ThreadInbox, ThreadMailbox,
     request_timeout,
 };
 use crate::lease_manager::{
@@ -43,12 +44,13 @@ use crate::messages::apply_loop::{ApplyMessage, SimpleTokens, TokenUse};
 use crate::messages::checkpointer::CheckpointMessage;
 use crate::messages::cluster_monitor::{MonitorMessage, MonitorStatus};
 use crate::messages::compactor::{CompactorMessage, StoreHashes};
+use crate::messages::exit::{ExitReceiver, ExitSender};
 use crate::messages::lease_manager::LeaseMessage;
 use crate::messages::mvcc::{MvccHandle, MvccMessage};
 use crate::messages::peer_transport::{PeerMessage, PeerStatus};
 use crate::messages::proposer::Proposer;
 use crate::messages::raft_node::{RaftCompletion, RaftInbound, RaftMessage, RaftStatus};
-use crate::messages::storage_monitor::{FailureInboxes, FailureReporter, StorageExit};
+use crate::messages::storage_monitor::DamageReporter;
 use crate::messages::wal_writer::WalMessage;
 use crate::messages::watch_hub::{HubMessage, WatchHubHandle};
 use crate::mvcc::{Mvcc, MvccEdges, MvccMetrics, MvccSettings, StoreCounters};
@@ -115,8 +117,8 @@ pub struct Assembled {
     pub cluster_monitor: ClusterMonitor,
     /// Decides what follows from a failure of the storage.
     pub storage_monitor: StorageMonitor,
-    /// Receives StorageMonitor's decision that the member must end.
-    pub storage_exit: oneshot::Receiver<StorageExit>,
+    /// Receives why the member must end.
+    pub exits: ExitReceiver,
     /// Owns the key-value store.
     pub mvcc: Mvcc,
     /// The actor that writes the WAL.
@@ -177,7 +179,8 @@ pub fn assemble(
     let Opened { identity, mut store, cluster, applied, applied_term, log, .. } = opened;
     let mailbox_registry = MailboxRegistry::default();
     let (mailboxes, inboxes) = mailboxes(&mailbox_registry, config);
-    let (failures, failure_inboxes) = FailureReporter::new(&mailbox_registry);
+    let (damages, damage_inbox) = DamageReporter::new(&mailbox_registry);
+    let (exit, exits) = ExitSender::new();
 
     let pending = config.pending_writes.clone();
     let member_id = identity.member_id;
@@ -198,7 +201,7 @@ pub fn assemble(
         hashes: StoreHashes {
             view: view.reader(),
             compactions: compaction_hashes.reader(),
-            failures: failures.clone(),
+            damages: damages.clone(),
         },
         raft_status: raft_status.reader(),
         peer_status: peer_status.reader(),
@@ -208,8 +211,17 @@ pub fn assemble(
     };
     let query_permits = Arc::new(Semaphore::new(MVCC_QUERIES_MAX));
     let mvcc = MvccHandle::new(mailboxes.mvcc.clone(), query_permits);
-    let assembler =
-        Assembler { identity, config, incarnation, mailboxes, published, proposer, mvcc, failures };
+    let assembler = Assembler {
+        identity,
+        config,
+        incarnation,
+        mailboxes,
+        published,
+        proposer,
+        mvcc,
+        damages,
+        exit,
+    };
 
     // Create each actor with its inboxes and its publishers.
     let wal = assembler.wal_writer(opened.wal, inboxes.wal_writer)?;
@@ -225,7 +237,7 @@ pub fn assemble(
     let lease_manager = assembler.lease_manager(opened.leases, inboxes.lease_manager)?;
     let compactor = assembler.compactor(inboxes.compactor, compaction_hashes);
     let cluster_monitor = assembler.cluster_monitor(inboxes.cluster_monitor, monitor_status)?;
-    let (storage_monitor, storage_exit) = assembler.storage_monitor(opened.disk, failure_inboxes);
+    let storage_monitor = assembler.storage_monitor(opened.disk, damage_inbox);
     let hub = assembler.hub(inboxes.hub)?;
     let peers = assembler.peers(&cluster, inboxes.peer_transport, block_files, peer_status)?;
     let apply_loop =
@@ -240,7 +252,7 @@ pub fn assemble(
         compactor,
         cluster_monitor,
         storage_monitor,
-        storage_exit,
+        exits,
         mvcc,
         wal,
         checkpointer,
@@ -259,14 +271,11 @@ struct Assembler<'a> {
     published: PublishedState,
     proposer: Proposer,
     mvcc: MvccHandle,
-    failures: FailureReporter,
+    damages: DamageReporter,
+    exit: ExitSender,
 }
 
 impl Assembler<'_> {
-    fn fatal(&self) -> FatalReport {
-        FatalReport::clone(&self.config.fatal)
-    }
-
     fn metrics_registry(&self) -> &Registry {
         &self.config.registry
     }
@@ -276,10 +285,8 @@ impl Assembler<'_> {
         wal: Wal,
         inbox: ThreadInbox<WalMessage>,
     ) -> Result<WalWriter, StartError> {
-        let edges = WalEdges {
-            raft: self.mailboxes.raft_completions.clone(),
-            failures: self.failures.clone(),
-        };
+        let edges =
+            WalEdges { raft: self.mailboxes.raft_completions.clone(), exit: self.exit.clone() };
         Ok(WalWriter::new(wal, edges, inbox, WalMetrics::new(self.metrics_registry())?))
     }
 
@@ -288,8 +295,7 @@ impl Assembler<'_> {
         checkpoints: Box<dyn CheckpointStore>,
         inbox: ThreadInbox<CheckpointMessage>,
     ) -> Result<Checkpointer, StartError> {
-        let edges =
-            CheckpointEdges { mvcc: self.mailboxes.mvcc.clone(), failures: self.failures.clone() };
+        let edges = CheckpointEdges { mvcc: self.mailboxes.mvcc.clone(), exit: self.exit.clone() };
         let metrics = CheckpointMetrics::register(self.metrics_registry())?;
         Ok(Checkpointer::new(checkpoints, edges, inbox, metrics))
     }
@@ -309,7 +315,8 @@ impl Assembler<'_> {
             hub: self.mailboxes.hub_events.clone(),
             compactor: self.mailboxes.compactor.clone(),
             checkpointer: self.mailboxes.checkpointer.clone(),
-            failures: self.failures.clone(),
+            exit: self.exit.clone(),
+            damages: self.damages.clone(),
             budgets: self.config.budgets.clone(),
         };
         let settings = MvccSettings {
@@ -338,18 +345,11 @@ impl Assembler<'_> {
             reachable: self.published.peer_status.clone(),
             budgets: self.config.budgets.clone(),
             status,
+            exit: self.exit.clone(),
             metrics: RaftMetrics::new(self.metrics_registry())?,
         };
         let core = RaftCore::new(settings, log)?;
-        Ok(RaftNode::new(
-            core,
-            edges,
-            self.config.heartbeat,
-            requests,
-            inbound,
-            completions,
-            self.fatal(),
-        ))
+        Ok(RaftNode::new(core, edges, self.config.heartbeat, requests, inbound, completions))
     }
 
     fn apply_loop(
@@ -366,8 +366,15 @@ impl Assembler<'_> {
             peers: self.mailboxes.peer_transport.clone(),
             tokens,
             v2,
+            exit: self.exit.clone(),
         };
-        ApplyLoop::new(ApplyCore::new(cluster), edges, messages, token_uses, self.fatal())
+        ApplyLoop::new(
+            self.identity.member_id,
+            ApplyCore::new(cluster),
+            edges,
+            messages,
+            token_uses,
+        )
     }
 
     fn lease_manager(
@@ -407,7 +414,7 @@ impl Assembler<'_> {
             view: self.published.view.clone(),
             raft: self.published.raft_status.clone(),
             hashes,
-            failures: self.failures.clone(),
+            damages: self.damages.clone(),
         };
         let clock = &self.incarnation.clock;
         let settings = CompactorSettings {
@@ -435,6 +442,7 @@ impl Assembler<'_> {
             raft: self.published.raft_status.clone(),
             peers: self.published.peer_status.clone(),
             status,
+            exit: self.exit.clone(),
         };
         let settings = self.config.monitor.clone();
         let clock = self.incarnation.clock.clone();
@@ -442,20 +450,16 @@ impl Assembler<'_> {
         Ok(ClusterMonitor::new(settings, edges, clock, messages, metrics))
     }
 
-    fn storage_monitor(
-        &self,
-        disk: Arc<dyn Disk>,
-        inboxes: FailureInboxes,
-    ) -> (StorageMonitor, oneshot::Receiver<StorageExit>) {
+    fn storage_monitor(&self, disk: Arc<dyn Disk>, damages: Inbox<Damage>) -> StorageMonitor {
         let edges = StorageEdges {
             disk,
             raft_requests: self.mailboxes.raft_requests.clone(),
             raft: self.published.raft_status.clone(),
             view: self.published.view.clone(),
             budgets: self.config.budgets.clone(),
-            fatal: self.fatal(),
+            exit: self.exit.clone(),
         };
-        StorageMonitor::new(self.config.storage.clone(), edges, inboxes)
+        StorageMonitor::new(self.config.storage.clone(), edges, damages)
     }
 
     /// Prepares the arguments for WatchHub's shards. `shards` has the two inboxes of each shard.
@@ -472,7 +476,7 @@ impl Assembler<'_> {
         };
         let edges = HubEdges {
             view: self.published.view.clone(),
-            failures: self.failures.clone(),
+            damages: self.damages.clone(),
             unsent: self.config.unsent.clone(),
             kept_views: self.config.kept_views.clone(),
             budgets: self.config.budgets.clone(),
@@ -518,10 +522,11 @@ impl Assembler<'_> {
                 raft: self.mailboxes.raft_inbound.clone(),
                 status,
                 known_callers,
+                exit: self.exit.clone(),
                 view: self.published.view.clone(),
                 snapshots: Arc::new(StoreSnapshots {
                     mvcc: self.mvcc.clone(),
-                    failures: self.failures.clone(),
+                    damages: self.damages.clone(),
                 }),
             },
             messages,
@@ -544,7 +549,7 @@ impl Assembler<'_> {
             raft_requests: self.mailboxes.raft_requests,
             mvcc: self.mvcc,
             wal: self.mailboxes.wal_writer,
-            failures: self.failures,
+            damages: self.damages,
             settle_permit: Arc::new(Semaphore::new(1)),
             lease_manager: self.mailboxes.lease_manager,
             compactor: self.mailboxes.compactor,

@@ -127,7 +127,7 @@ pub struct ActorSystemConfig {
     pub registry: Registry,
     /// Settings of StorageMonitor.
     pub storage: StorageSettings,
-    /// Called when an actor fails and its state is lost. The callback must end the process.
+    /// Called when an actor panics. The callback must end the process.
     pub fatal: FatalReport,
 }
 

@@ -41,7 +41,7 @@ use crate::messages::peer_transport::{PeerMessage, PeerStatus};
 use crate::messages::proposer::Proposer;
 use crate::messages::raft_node::{RaftMessage, RaftStatus};
 use crate::messages::reply::{CommitNotice, Withdrawal};
-use crate::messages::storage_monitor::FailureReporter;
+use crate::messages::storage_monitor::DamageReporter;
 use crate::messages::wal_writer::WalMessage;
 use crate::messages::watch_hub::{Chunk, LaggingWatchers, WatchHubHandle, WatchStreamHandle};
 use crate::mvcc::StoreCounters;
@@ -66,7 +66,7 @@ pub(super) struct Shared {
     pub(super) raft_requests: Mailbox<RaftMessage>,
     pub(super) mvcc: MvccHandle,
     pub(super) wal: ThreadMailbox<WalMessage>,
-    pub(super) failures: FailureReporter,
+    pub(super) damages: DamageReporter,
     /// Has one permit, so that only one `Settle` message waits for Mvcc or WalWriter.
     pub(super) settle_permit: Arc<Semaphore>,
     pub(super) lease_manager: Mailbox<LeaseMessage>,
@@ -492,6 +492,6 @@ impl ActorSystem {
 
     /// Reports that a read has found a damaged value. StorageMonitor decides what follows.
     pub fn report_damage(&self, damage: Damage) {
-        self.shared.failures.report_damage(damage);
+        self.shared.damages.report(damage);
     }
 }

@@ -5,35 +5,17 @@ use castd_storage::mvcc::HashKv;
 use castd_storage::{Error, EtcdVersion, MemberId};
 
 use crate::actor_system::ActorSystem;
-use crate::messages::cluster_monitor::{
-    Admission, InitialCheckError, MonitorMessage, MonitorStatus, Quarantine,
-};
+use crate::messages::cluster_monitor::{MonitorMessage, MonitorStatus, Quarantine};
 
 impl ActorSystem {
     /// Runs the checks that must pass before this member serves clients, and starts the periodic
     /// checks. Call this method only once, after this member has applied everything that was
-    /// committed before its start.
-    ///
-    /// # Errors
-    /// [`InitialCheckError::Inconsistent`] if the initial corruption check is requested
-    /// (`checks_hashes`) and finds that this member's data differs from the majority's data;
-    /// [`Error::Stopped`].
-    pub async fn begin_checks(&self, checks_hashes: bool) -> Result<(), InitialCheckError> {
-        let begin = MonitorMessage::Begin { checks_hashes };
-        self.shared.cluster_monitor.send(begin).await.map_err(Error::from)?;
-        tokio::select! {
-            biased;
-            error = self.wait_for_failed_check() => Err(error),
-            () = self.wait_for_monitor(|status| status.admission == Admission::Granted) => Ok(()),
-        }
-    }
-
-    /// Resolves when the initial corruption check fails. That can happen even after
-    /// [`Self::begin_checks`] has returned `Ok`: the check continues until a majority of the voters
-    /// have the same hash.
-    pub async fn wait_for_failed_check(&self) -> InitialCheckError {
-        self.wait_for_monitor(|status| status.admission == Admission::Refused).await;
-        InitialCheckError::Inconsistent { member_id: self.shared.identity.member_id }
+    /// committed before its start. If the initial corruption check (`checks_hashes`) fails, the
+    /// member gets an exit, and this method does not return.
+    pub async fn begin_checks(&self, checks_hashes: bool) {
+        // Fails only when the member stops.
+        let _ = self.shared.cluster_monitor.send(MonitorMessage::Begin { checks_hashes }).await;
+        self.wait_for_monitor(|status| status.is_admitted).await;
     }
 
     /// Asks each peer for the versions that it reports. The result is `None` for a peer that does

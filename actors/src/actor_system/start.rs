@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use actix::ArbiterHandle;
-use tokio::sync::oneshot;
 
 use super::assemble::{HubParts, Incarnation, StartError, assemble};
 use super::config::ActorSystemConfig;
@@ -13,9 +12,9 @@ use crate::actor_system::ActorSystem;
 use crate::actor_system::data_dir::Opened;
 use crate::framework::{Arbiters, FatalReport, Runtime, ThreadMailbox};
 use crate::messages::checkpointer::CheckpointMessage;
+use crate::messages::exit::ExitReceiver;
 use crate::messages::mvcc::{MvccHandle, MvccMessage};
 use crate::messages::reply::QueryReply;
-use crate::messages::storage_monitor::StorageExit;
 use crate::messages::wal_writer::WalMessage;
 use crate::peer_transport::PeerTransport;
 use crate::watch_hub::WatchHub;
@@ -31,7 +30,6 @@ pub struct Running {
     mvcc: MvccHandle,
     mvcc_thread: JoinHandle<()>,
     checkpointer: CheckpointerThread,
-    storage_exit: oneshot::Receiver<StorageExit>,
 }
 
 /// Checkpointer's thread. The process may end without waiting for it, because an unfinished
@@ -65,14 +63,6 @@ impl Running {
     /// thread.
     pub fn consensus_arbiter(&self) -> ArbiterHandle {
         self.consensus.clone()
-    }
-
-    /// Waits until StorageMonitor decides that the member must end.
-    pub async fn storage_exit(&mut self) -> StorageExit {
-        match (&mut self.storage_exit).await {
-            Ok(exit) => exit,
-            Err(_) => std::future::pending().await,
-        }
     }
 
     /// Stops the actors after writing everything in the WAL's mailbox to disk.
@@ -111,7 +101,7 @@ impl Running {
 pub fn start(
     opened: Opened,
     config: &ActorSystemConfig,
-) -> Result<(ActorSystem, Running), StartError> {
+) -> Result<(ActorSystem, Running, ExitReceiver), StartError> {
     let mut arbiters = Arbiters::default();
     let consensus = arbiters.start(c"consensus", 1)?.remove(0);
     let peer_arbiter = arbiters.start(c"peer-transport", config.peers.has_own_thread.into())?.pop();
@@ -161,7 +151,7 @@ pub fn start(
     runtime.spawn_on_arbiter(&consensus, move || parts.cluster_monitor);
     runtime.spawn_on_arbiter(&consensus, move || parts.apply_loop);
     runtime.spawn_on_arbiter(&consensus, move || parts.raft_node);
-    // The caller's thread outlives the arbiters, so failures during the stop have an owner too.
+    // Its inspections need not share the thread of raft.
     runtime.spawn_on_arbiter(actix::System::current().arbiter(), move || parts.storage_monitor);
 
     let mvcc = actors.shared.mvcc.clone();
@@ -173,7 +163,6 @@ pub fn start(
         mvcc,
         mvcc_thread,
         checkpointer,
-        storage_exit: parts.storage_exit,
     };
-    Ok((actors, running))
+    Ok((actors, running, parts.exits))
 }

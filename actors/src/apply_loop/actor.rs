@@ -4,17 +4,17 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use castd_storage::MemberId;
 use castd_storage::mvcc::OperationKind;
 use castd_storage::v2::V2Store;
 
 use super::auth::skipped_revocations;
 use super::tokens::TokenChange;
 use super::{ApplyCore, Plan};
-use crate::framework::{
-    Actor, Context, FatalReport, Inbox, Mailbox, Publisher, SendError, ThreadMailbox,
-};
+use crate::framework::{Actor, Context, Inbox, Mailbox, Publisher, SendError, ThreadMailbox};
 use crate::messages::apply_loop::{ApplyMessage, Committed, Install, SimpleTokens, TokenUse};
 use crate::messages::compactor::CompactorMessage;
+use crate::messages::exit::{Exit, ExitSender};
 use crate::messages::mvcc::{ApplyBatch, MvccMessage};
 use crate::messages::peer_transport::PeerMessage;
 use crate::messages::raft_node::RaftCompletion;
@@ -35,29 +35,31 @@ pub struct ApplyEdges {
     /// The store of etcd's v2 API. It is published separately from the v3 state, so that v3 writes
     /// do not wake v2 watches.
     pub v2: Publisher<V2Store>,
+    /// Is told of this member's removal, and of an entry that cannot be applied.
+    pub exit: ExitSender,
 }
 
 /// The actor that turns committed entries into operations for Mvcc, in log order.
 pub struct ApplyLoop {
+    member_id: MemberId,
     core: ApplyCore,
     edges: ApplyEdges,
     messages: Inbox<ApplyMessage>,
     /// The inbox for reports that a token was used. It is separate from `messages` so that these
     /// reports cannot fill that inbox, which must always have room for RaftNode's messages.
     token_uses: Inbox<TokenUse>,
-    fatal: FatalReport,
 }
 
 impl ApplyLoop {
     /// Creates the actor with its inboxes.
     pub fn new(
+        member_id: MemberId,
         core: ApplyCore,
         edges: ApplyEdges,
         messages: Inbox<ApplyMessage>,
         token_uses: Inbox<TokenUse>,
-        fatal: FatalReport,
     ) -> Self {
-        Self { core, edges, messages, token_uses, fatal }
+        Self { member_id, core, edges, messages, token_uses }
     }
 
     /// Applies committed entries to the cluster's state, and passes the results to the other
@@ -72,7 +74,10 @@ impl ApplyLoop {
             }
             // There were no entries.
             Ok(None) => {}
-            Err(error) => (self.fatal)(Self::NAME, error.into()),
+            Err(error) => {
+                context.stop();
+                self.edges.exit.fail(Self::NAME, error);
+            }
         }
     }
 
@@ -101,6 +106,7 @@ impl ApplyLoop {
     fn send_membership_changes(&self, plan: &Plan, context: &mut Context<Self>) {
         if plan.members_changed {
             self.send_members(context);
+            self.exit_if_removed();
         }
         if !plan.conf_changes.is_empty() {
             let message = RaftCompletion::ConfChanges(plan.conf_changes.clone());
@@ -120,6 +126,12 @@ impl ApplyLoop {
             context.run_when_ready(wait_for_room, |actor, _, send| {
                 send(PeerMessage::Members(actor.core.cluster()));
             });
+        }
+    }
+
+    fn exit_if_removed(&self) {
+        if self.core.cluster().removed.contains(&self.member_id) {
+            self.edges.exit.send(Exit::Removed);
         }
     }
 
@@ -149,6 +161,7 @@ impl ApplyLoop {
         self.core = ApplyCore::new(snapshot_cluster.clone());
         self.publish_v2();
         self.send_members(context);
+        self.exit_if_removed();
         self.send_to_mvcc(MvccMessage::Install(install));
         self.wake_compactor();
     }
@@ -174,6 +187,10 @@ impl ApplyLoop {
 impl Actor for ApplyLoop {
     const NAME: &'static str = "apply_loop";
 
+    fn start(&mut self, _: &mut Context<Self>) {
+        self.exit_if_removed();
+    }
+
     fn step(&mut self, context: &mut Context<Self>) {
         if let Some(batch) = context.take_batch(&mut self.messages) {
             let mut committed = Vec::new();
@@ -184,6 +201,9 @@ impl Actor for ApplyLoop {
                         // Keep the log order: first apply the entries that came before the
                         // snapshot.
                         self.apply(std::mem::take(&mut committed), context);
+                        if context.is_stopped() {
+                            return;
+                        }
                         self.install(install, context);
                     }
                     ApplyMessage::RevokeTokens(index, done) => {

@@ -8,8 +8,8 @@ use castd_storage::pinned::DirFault;
 use super::metrics::CheckpointMetrics;
 use crate::framework::{Actor, Context, ThreadInbox, ThreadMailbox};
 use crate::messages::checkpointer::CheckpointMessage;
+use crate::messages::exit::ExitSender;
 use crate::messages::mvcc::MvccMessage;
-use crate::messages::storage_monitor::FailureReporter;
 
 /// How often an idle checkpointer closes the deleted files that have no readers left. The disk
 /// space of a deleted file is freed only when the file is closed.
@@ -26,7 +26,7 @@ pub struct CheckpointEdges {
     /// Is told of each checkpoint that is durable, or was abandoned.
     pub mvcc: ThreadMailbox<MvccMessage>,
     /// Receives the error that has stopped Checkpointer.
-    pub failures: FailureReporter,
+    pub exit: ExitSender,
 }
 
 /// The actor that writes checkpoints. It stops after the message `Stop`, or after the first
@@ -93,7 +93,7 @@ impl Checkpointer {
                 // Stop instead of retrying. After a failed fsync the kernel may have dropped the
                 // data, and a second fsync could still report success.
                 context.stop();
-                self.edges.failures.report_stop(Self::NAME, error.into());
+                self.edges.exit.fail(Self::NAME, error);
             }
         }
     }
@@ -150,7 +150,7 @@ mod tests {
 
     use super::*;
     use crate::framework::{MailboxRegistry, Runtime, SendError};
-    use crate::messages::storage_monitor::FailureInboxes;
+    use crate::messages::exit::{Exit, ExitReceiver};
 
     fn job(applied_index: u64) -> CheckpointJob {
         let applied_index = LogIndex::new(applied_index);
@@ -209,7 +209,7 @@ mod tests {
         started: Receiver<u64>,
         finish: Sender<()>,
         mvcc: ThreadInbox<MvccMessage>,
-        failures: FailureInboxes,
+        exits: ExitReceiver,
         registry: Registry,
     }
 
@@ -220,23 +220,15 @@ mod tests {
         let mailboxes = MailboxRegistry::default();
         let (mailbox, inbox) = mailboxes.thread_mailbox("checkpointer", 1);
         let (mvcc, mvcc_inbox) = mailboxes.thread_mailbox("mvcc", 8);
-        let (failures, failure_inboxes) = FailureReporter::new(&mailboxes);
+        let (exit, exits) = ExitSender::new();
         let actor = Checkpointer::new(
             Box::new(GatedStore { started: start, finish: finished }),
-            CheckpointEdges { mvcc, failures },
+            CheckpointEdges { mvcc, exit },
             inbox,
             CheckpointMetrics::register(&registry).unwrap(),
         );
         let thread = Runtime::default().spawn_on_thread("checkpointer", actor).unwrap();
-        World {
-            mailbox,
-            thread,
-            started,
-            finish,
-            mvcc: mvcc_inbox,
-            failures: failure_inboxes,
-            registry,
-        }
+        World { mailbox, thread, started, finish, mvcc: mvcc_inbox, exits, registry }
     }
 
     fn counter(registry: &Registry, name: &str) -> f64 {
@@ -275,8 +267,8 @@ mod tests {
         world.mailbox.try_send(CheckpointMessage::Write(job(13))).unwrap();
         world.finish.send(()).unwrap();
         world.thread.join().unwrap();
-        let stops = world.failures.stops.try_take().unwrap();
-        assert_eq!(stops[0].failure.reason, "checkpoint: test");
+        let Some(Exit::Failed { failure, .. }) = world.exits.try_next() else { panic!("no exit") };
+        assert_eq!(failure.reason, "checkpoint: test");
         assert!((counter(&world.registry, "castd_checkpoint_failures_total") - 1.0).abs() < 0.1);
     }
 }

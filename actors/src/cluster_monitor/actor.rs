@@ -20,8 +20,9 @@ use super::peers::{Peers, Timer, is_final_answer};
 use super::schedule::{Check, Schedule};
 use super::{MonitorMetrics, MonitorSettings};
 use crate::framework::{Actor, Clock, Context, Inbox, Mailbox, Published, Publisher, run_blocking};
-use crate::messages::cluster_monitor::{Admission, MonitorMessage, MonitorStatus, Quarantine};
+use crate::messages::cluster_monitor::{MonitorMessage, MonitorStatus, Quarantine};
 use crate::messages::compactor::StoreHashes;
+use crate::messages::exit::{Exit, ExitSender, Inconsistency};
 use crate::messages::peer_transport::{PeerMessage, PeerStatus};
 use crate::messages::proposer::Proposer;
 use crate::messages::raft_node::{RaftMessage, RaftStatus};
@@ -56,6 +57,8 @@ pub struct MonitorEdges {
     pub peers: Published<PeerStatus>,
     /// The status that ClusterMonitor publishes.
     pub status: Publisher<MonitorStatus>,
+    /// Is told when the initial corruption check fails.
+    pub exit: ExitSender,
 }
 
 /// How many peers have the same data as this member, and how many have different data.
@@ -83,7 +86,7 @@ pub struct ClusterMonitor {
     checked_compaction: i64,
     /// Whether this member has applied everything that was committed before its start.
     has_caught_up: bool,
-    admission: Admission,
+    is_admitted: bool,
     /// The membership and the connected peers at the start of the last comparison of hashes.
     compared_among: Participants,
     /// The last value that was sent to RaftNode in a `SetQuarantined` message.
@@ -135,7 +138,7 @@ impl ClusterMonitor {
             warnings: Warnings::default(),
             checked_compaction: 0,
             has_caught_up: false,
-            admission: Admission::Pending,
+            is_admitted: false,
             compared_among: Participants::default(),
             sent_quarantined: false,
             quarantine_dir: settings.quarantine_dir.clone(),
@@ -222,7 +225,7 @@ impl ClusterMonitor {
         }
         self.log_enabled_checks();
         self.schedule.begin(self.now_ms(), self.view().db_size());
-        self.admission = Admission::Granted;
+        self.is_admitted = true;
         // Start the periodic checks without waiting for the next tick, because a new cluster has no
         // cluster version until they have run.
         self.tick(context);
@@ -412,8 +415,9 @@ impl ClusterMonitor {
                 return;
             }
             Outcome::Exit => {
-                self.admission = Admission::Refused;
                 self.publish();
+                let member_id = self.edges.member_id;
+                self.edges.exit.send(Exit::Inconsistent(Inconsistency { member_id }));
                 return;
             }
             Outcome::Decided | Outcome::Open => {
@@ -422,7 +426,7 @@ impl ClusterMonitor {
         }
         let has_only_own_digest = digests.len() == 1;
         let starts_without_comparison =
-            self.admission == Admission::Pending && outcome == Outcome::Open && has_only_own_digest;
+            !self.is_admitted && outcome == Outcome::Open && has_only_own_digest;
         if starts_without_comparison {
             tracing::warn!("failed to get hash from remote peer; serving without a comparison");
         }
@@ -460,7 +464,7 @@ impl ClusterMonitor {
         // Ignore the cluster versions that this member only replays while it catches up.
         let version = if self.has_caught_up { self.view().cluster().minor_version() } else { None };
         let highest_version = before.highest_version.max(version);
-        let status = MonitorStatus { highest_version, quarantine, admission: self.admission };
+        let status = MonitorStatus { highest_version, quarantine, is_admitted: self.is_admitted };
         // Log only the changes that clients notice. `Quarantine::None` and `Quarantine::Lifted`
         // look the same to them.
         if quarantine.error() != before.quarantine.error() {

@@ -23,7 +23,7 @@ use crate::messages::mvcc::MvccMessage;
 use crate::messages::proposer::Proposer;
 use crate::messages::raft_node::RaftStatus;
 use crate::messages::reply::QueryReply;
-use crate::messages::storage_monitor::FailureReporter;
+use crate::messages::storage_monitor::DamageReporter;
 
 /// Number of compactions whose hashes are kept, as in etcd.
 const HASHES_MAX: usize = 10;
@@ -81,7 +81,7 @@ pub struct CompactorEdges {
     /// The hashes of the last compactions, oldest first.
     pub hashes: Publisher<Vec<HashKv>>,
     /// Receives the damage that a hash has found.
-    pub failures: FailureReporter,
+    pub damages: DamageReporter,
 }
 
 /// The actor that compacts automatically, and frees and hashes compacted history.
@@ -180,7 +180,7 @@ impl Compactor {
             compactor.hash_next(context);
             let hash = match received {
                 Ok(Ok(hash)) => hash,
-                Ok(Err(damage)) => return compactor.edges.failures.report_damage(damage),
+                Ok(Err(damage)) => return compactor.edges.damages.report(damage),
                 // The thread has panicked.
                 Err(_) => return dropped_hashes.inc(),
             };
@@ -444,7 +444,7 @@ mod tests {
                 view: view.clone(),
                 raft: Published::new(RaftStatus::default()),
                 hashes: Publisher::new(Vec::new()),
-                failures: FailureReporter::unconnected(),
+                damages: DamageReporter::unconnected(),
             };
             let pace = ScrubPace { records: 1, pause: Duration::ZERO };
             let settings = CompactorSettings { pace, quota, member_id, serves_as_learner: false };

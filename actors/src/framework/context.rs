@@ -126,6 +126,11 @@ impl<A: 'static> Context<A> {
         self.is_stopped = true;
     }
 
+    /// Whether [`Self::stop`] was called.
+    pub fn is_stopped(&self) -> bool {
+        self.is_stopped
+    }
+
     /// Schedules a call of `tick` at `due`. Each call schedules the next one.
     fn tick_at(&mut self, due: Instant, interval: Duration, tick: fn(&mut A, &mut Self)) {
         let repeat = move |actor: &mut A, context: &mut Self| {
@@ -222,9 +227,5 @@ impl<A: 'static> Context<A> {
     pub(super) fn deadline(&self) -> Option<Instant> {
         let next_timer = self.timers.keys().next().map(|(deadline, _)| *deadline);
         [next_timer, self.wake_at].into_iter().flatten().min()
-    }
-
-    pub(super) fn is_stopped(&self) -> bool {
-        self.is_stopped
     }
 }

@@ -1,4 +1,4 @@
-//! Ends the process when an actor panics or hits a fatal error.
+//! Ends the process when an actor panics.
 //!
 //! Actors are *fail-stop*. After a panic, an actor's state may no longer agree with the raft log.
 //! So the process ends, and the next start rebuilds the state from disk. Only WatchHub and
@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use castd_storage::failure::Failure;
 
-/// A handler for the failure of an actor. Its arguments are the actor's name and the reason. It
+/// A handler for the panic of an actor. Its arguments are the actor's name and the reason. It
 /// must not return.
 pub type FatalReport = Arc<dyn Fn(&'static str, Failure) + Send + Sync>;
 

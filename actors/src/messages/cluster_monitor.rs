@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 /// Messages to ClusterMonitor.
 #[derive(Debug)]
 pub enum MonitorMessage {
-    /// Run the startup checks, publish their result as an [`Admission`], and begin the periodic
+    /// Run the startup checks, publish [`MonitorStatus::is_admitted`], and begin the periodic
     /// checks. Sent once this member has applied everything that was committed before its start.
     Begin {
         /// Whether to run the initial corruption check.
@@ -32,8 +32,9 @@ pub struct MonitorStatus {
     pub highest_version: Option<EtcdVersion>,
     /// Whether this member may serve keys.
     pub quarantine: Quarantine,
-    /// Whether this member may accept clients.
-    pub admission: Admission,
+    /// Whether the startup checks have ended, so that the member accepts clients. It may be
+    /// quarantined.
+    pub is_admitted: bool,
 }
 
 impl MonitorStatus {
@@ -58,18 +59,6 @@ impl MonitorStatus {
         // 3.7.
         (held < EtcdVersion::V3_7).then_some(held)
     }
-}
-
-/// The result of the startup checks, which must pass before the member serves clients.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Admission {
-    /// The startup checks have not finished yet.
-    #[default]
-    Pending,
-    /// Clients are accepted. The member may be quarantined.
-    Granted,
-    /// The initial corruption check has failed, and the member must exit.
-    Refused,
 }
 
 /// Whether a member is quarantined. To survive restarts, the state is stored as an empty file in
@@ -106,19 +95,4 @@ impl Quarantine {
     pub fn withholds_data(self) -> bool {
         self.error().is_some()
     }
-}
-
-/// Why a member must not begin to serve clients.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum InitialCheckError {
-    /// A majority of the voters agree on data that differs from this member's data. The error text
-    /// is the same as in etcd.
-    #[error("{member_id} found data inconsistency with peers")]
-    Inconsistent {
-        /// This member's id.
-        member_id: MemberId,
-    },
-    /// The check could not run.
-    #[error(transparent)]
-    Failed(#[from] Error),
 }

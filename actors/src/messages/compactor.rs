@@ -16,7 +16,7 @@ use prometheus::IntCounter;
 use tokio::sync::oneshot;
 
 use crate::framework::{Published, run_blocking};
-use crate::messages::storage_monitor::FailureReporter;
+use crate::messages::storage_monitor::DamageReporter;
 
 /// In a request for a hash, this revision stands for the newest revision of the store.
 pub(crate) const NEWEST_REVISION: i64 = 0;
@@ -63,7 +63,7 @@ pub struct StoreHashes {
     /// The hashes of the last compactions, oldest first.
     pub compactions: Published<Vec<HashKv>>,
     /// Receives the damage that a hash has found.
-    pub failures: FailureReporter,
+    pub damages: DamageReporter,
 }
 
 impl StoreHashes {
@@ -95,7 +95,7 @@ impl StoreHashes {
             Ok(hash) => Ok(hash),
             Err(ReadError::Refused(error)) => Err(error),
             Err(ReadError::Value(damage)) => {
-                self.failures.report_damage(damage);
+                self.damages.report(damage);
                 Err(Error::Stopped)
             }
         }

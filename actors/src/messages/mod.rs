@@ -7,13 +7,14 @@
 //! An event is a message. A value of which only the newest version matters is
 //! [published](crate::framework::Published) instead.
 //!
-//! [`proposer`], [`reply`] and [`budgets`] belong to no single actor.
+//! [`proposer`], [`reply`], [`budgets`] and [`exit`] belong to no single actor.
 
 pub mod apply_loop;
 pub mod budgets;
 pub mod checkpointer;
 pub mod cluster_monitor;
 pub mod compactor;
+pub mod exit;
 pub mod lease_manager;
 pub mod mvcc;
 pub mod peer_transport;

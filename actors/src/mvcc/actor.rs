@@ -28,11 +28,12 @@ use crate::messages::apply_loop::Install;
 use crate::messages::budgets::Budgets;
 use crate::messages::checkpointer::CheckpointMessage;
 use crate::messages::compactor::{CompactorMessage, HashRequest};
+use crate::messages::exit::ExitSender;
 use crate::messages::lease_manager::LeaseMessage;
 use crate::messages::mvcc::{ApplyBatch, MvccMessage, Operation};
 use crate::messages::raft_node::RaftCompletion;
 use crate::messages::reply::{QueryReply, Reply, ReplyBatch};
-use crate::messages::storage_monitor::FailureReporter;
+use crate::messages::storage_monitor::DamageReporter;
 use crate::messages::watch_hub::{EventBatch, HubMessage};
 
 /// Maximum size of the key-value pairs that Mvcc copies into one reply. Further pairs are
@@ -61,8 +62,10 @@ pub struct MvccEdges {
     pub compactor: Mailbox<CompactorMessage>,
     /// Receives the views to be saved as checkpoints.
     pub checkpointer: ThreadMailbox<CheckpointMessage>,
-    /// Receives the failures of block files.
-    pub failures: FailureReporter,
+    /// Receives the error that has stopped Mvcc.
+    pub exit: ExitSender,
+    /// Receives the damage that a scrub step has found.
+    pub damages: DamageReporter,
     /// Has the limit of unsaved values. At that limit, writes wait for the checkpoint.
     pub budgets: Published<Budgets>,
 }
@@ -208,7 +211,7 @@ impl Mvcc {
                 let started = context.now();
                 if let Err(error) = self.apply(batch) {
                     context.stop();
-                    self.edges.failures.report_stop(Self::NAME, error.into());
+                    self.edges.exit.fail(Self::NAME, error);
                     return;
                 }
                 self.saving.checkpoints.add_apply_time(context.now() - started);
@@ -533,7 +536,7 @@ impl Mvcc {
         let progress = match self.timed_scrub(records) {
             Ok(progress) => progress,
             // Without a reply, Compactor asks for the next step after its pause.
-            Err(damage) => return self.edges.failures.report_damage(damage),
+            Err(damage) => return self.edges.damages.report(damage),
         };
         if progress.done {
             self.publish_same_state();

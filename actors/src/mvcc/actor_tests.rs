@@ -32,11 +32,12 @@ use crate::messages::apply_loop::Install;
 use crate::messages::budgets::Budgets;
 use crate::messages::checkpointer::CheckpointMessage;
 use crate::messages::compactor::CompactorMessage;
+use crate::messages::exit::ExitSender;
 use crate::messages::lease_manager::LeaseMessage;
 use crate::messages::mvcc::{ApplyBatch, MvccHandle, MvccMessage, Operation};
 use crate::messages::raft_node::RaftCompletion;
 use crate::messages::reply::QueryReply;
-use crate::messages::storage_monitor::FailureReporter;
+use crate::messages::storage_monitor::DamageReporter;
 use crate::messages::watch_hub::HubMessage;
 
 const IDENTITY: Identity = Identity { cluster_id: ClusterId::new(9), member_id: MemberId::new(2) };
@@ -180,7 +181,8 @@ impl TestActor {
             hub: vec![hub_mailbox],
             compactor: compactor_mailbox,
             checkpointer: link,
-            failures: FailureReporter::unconnected(),
+            exit: ExitSender::new().0,
+            damages: DamageReporter::unconnected(),
             budgets: Published::new(Budgets { unsaved_bytes: u64::MAX, ..Budgets::default() }),
         };
         let metrics = MvccMetrics::new(&registry).unwrap();

@@ -9,7 +9,7 @@
 //!
 //! **Sends** events to WatchHub, lease changes to LeaseManager, and replies to the callers that
 //! proposed the operations. It tells Compactor when a write exceeds the quota, and when a
-//! compaction needs to be hashed. It reports failures of its block files to StorageMonitor.
+//! compaction needs to be hashed. It reports damaged values to StorageMonitor.
 //!
 //! **Never** lets the clock change the effect of an operation, and never makes a failure of the disk
 //! an operation's result: members would then differ, so Mvcc stops instead.

@@ -34,6 +34,7 @@ use super::wire::{CallMetadata, Refusal};
 use crate::framework::{
     Actor, Context, Inbox, Mailbox, MailboxRegistry, Published, Publisher, Throttle, timer_now,
 };
+use crate::messages::exit::{Exit, ExitSender};
 use crate::messages::peer_transport::{Lane, PeerMessage, PeerStatus};
 use crate::messages::raft_node::RaftInbound;
 
@@ -70,6 +71,8 @@ pub struct PeerEdges {
     /// Publishes the ids of the peers that get their own label in the metrics of incoming requests.
     /// All other callers share one label.
     pub known_callers: Publisher<BTreeSet<MemberId>>,
+    /// Is told when a peer reports this member's removal.
+    pub exit: ExitSender,
     /// The latest view of the store, from which the links read the membership.
     pub view: Published<View>,
     /// Provides the data for the snapshots that are sent to peers.
@@ -680,10 +683,10 @@ impl PeerTransport {
 
     /// Handles a peer's refusal of this member's call.
     fn handle_refusal(&mut self, peer: MemberId, refusal: Refusal) {
-        if refusal == Refusal::Removed {
-            // The peer says that this member was removed from the cluster.
+        if refusal == Refusal::Removed && !self.reachability.status().removed {
             self.reachability.set_removed();
             self.carry_out_effects();
+            self.edges.exit.send(Exit::Removed);
         }
         if self.should_log(peer, refusal) {
             tracing::error!(

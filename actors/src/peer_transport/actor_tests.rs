@@ -12,6 +12,7 @@ use prometheus::Registry;
 
 use super::*;
 use crate::framework::MailboxRegistry;
+use crate::messages::exit::ExitSender;
 
 struct NoSnapshots;
 
@@ -44,6 +45,7 @@ fn transport() -> (PeerTransport, Registry) {
         raft,
         status: Publisher::new(PeerStatus::default()),
         known_callers,
+        exit: ExitSender::new().0,
         view: Published::new(Store::default().view(LogIndex::new(1), Term::new(1), Arc::default())),
         snapshots: Arc::new(NoSnapshots),
     };

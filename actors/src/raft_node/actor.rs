@@ -10,10 +10,11 @@ use super::core::RaftCore;
 use super::effects::{AcceptedSnapshot, Effects};
 use super::metrics::RaftMetrics;
 use crate::framework::{
-    Actor, Context, FatalReport, Inbox, Mailbox, Published, Publisher, SendError, ThreadMailbox,
+    Actor, Context, Inbox, Mailbox, Published, Publisher, SendError, ThreadMailbox,
 };
 use crate::messages::apply_loop::{ApplyMessage, Install};
 use crate::messages::budgets::Budgets;
+use crate::messages::exit::ExitSender;
 use crate::messages::peer_transport::{PeerMessage, PeerStatus};
 use crate::messages::raft_node::{
     RaftCompletion, RaftInbound, RaftMessage, RaftStatus, read_spacing,
@@ -37,6 +38,8 @@ pub struct RaftEdges {
     pub budgets: Published<Budgets>,
     /// The status that RaftNode publishes.
     pub status: Publisher<RaftStatus>,
+    /// Receives the fatal error that has stopped RaftNode.
+    pub exit: ExitSender,
     /// The metrics.
     pub metrics: RaftMetrics,
 }
@@ -54,7 +57,6 @@ pub struct RaftNode {
     requests: Inbox<RaftMessage>,
     inbound: Inbox<RaftInbound>,
     completions: Inbox<RaftCompletion>,
-    fatal: FatalReport,
 }
 
 /// The last read index request that the core has sent.
@@ -74,7 +76,6 @@ impl RaftNode {
         requests: Inbox<RaftMessage>,
         inbound: Inbox<RaftInbound>,
         completions: Inbox<RaftCompletion>,
-        fatal: FatalReport,
     ) -> Self {
         // A placeholder: `Actor::start` sets `last_tick` and `last_read.sent_at` again.
         let last_tick = Instant::now();
@@ -89,27 +90,36 @@ impl RaftNode {
             requests,
             inbound,
             completions,
-            fatal,
         }
     }
 
     /// Calls `input` to pass an event to the core, lets the core advance raft, and carries out the
-    /// resulting effects.
-    fn process(&mut self, input: impl FnOnce(&mut RaftCore, &mut Effects)) {
+    /// resulting effects. After a fatal error, nothing more leaves the actor.
+    fn process(
+        &mut self,
+        context: &mut Context<Self>,
+        input: impl FnOnce(&mut RaftCore, &mut Effects),
+    ) {
+        if context.is_stopped() {
+            return;
+        }
         let mut effects = Effects::default();
         input(&mut self.core, &mut effects);
         self.core.process(&mut effects);
-        self.carry_out(effects);
+        match effects.fatal {
+            Some(reason) => {
+                context.stop();
+                self.edges.exit.fail(Self::NAME, reason);
+            }
+            None => self.carry_out(effects),
+        }
     }
 
-    /// Publishes the status in `effects`, reports a fatal error, and sends the remaining effects to
-    /// WalWriter, ApplyLoop and PeerTransport.
+    /// Publishes the status in `effects`, and sends the remaining effects to WalWriter, ApplyLoop
+    /// and PeerTransport.
     fn carry_out(&mut self, effects: Effects) {
         if let Some(status) = effects.status {
             self.edges.status.set(status.into());
-        }
-        if let Some(reason) = effects.fatal {
-            (self.fatal)(Self::NAME, reason.into());
         }
         if let Some(marker) = effects.marker {
             self.send_to_wal(WalMessage::Snapshot(marker));
@@ -159,7 +169,7 @@ impl RaftNode {
         self.check_tick_delay(context.now());
         self.update_connected();
         self.core.set_budgets(self.edges.budgets.get().raft);
-        self.process(|core, _| core.tick());
+        self.process(context, |core, _| core.tick());
     }
 
     /// Sends a read index request for the reads that are held back behind unanswered requests.
@@ -173,7 +183,7 @@ impl RaftNode {
         if rounds.last_context != self.last_read.context {
             self.last_read = LastRead { context: rounds.last_context, sent_at: context.now() };
         }
-        if !rounds.holds_reads {
+        if !rounds.holds_reads || context.is_stopped() {
             return;
         }
         let due = self.last_read.sent_at + read_spacing(rounds.unanswered);
@@ -181,7 +191,7 @@ impl RaftNode {
             context.wake_at(due);
             return;
         }
-        self.process(|core, _| core.overlap_reads());
+        self.process(context, |core, _| core.overlap_reads());
         // Record the request that was just sent, and set the timer again if reads still wait.
         self.pace_reads(context);
     }
@@ -224,7 +234,7 @@ impl RaftNode {
     /// Sends a message to WalWriter without waiting. The mailbox cannot be full, because the core
     /// limits the number of unfinished appends.
     fn send_to_wal(&self, message: WalMessage) {
-        // The mailbox is closed if WalWriter has failed. StorageMonitor then ends the process.
+        // The mailbox is closed if WalWriter has failed. The member then exits.
         let is_full = matches!(self.edges.wal.try_send(message), Err(SendError::Full(_)));
         assert!(!is_full, "the WAL's mailbox holds the whole window");
     }
@@ -243,20 +253,20 @@ impl Actor for RaftNode {
         self.last_read.sent_at = context.now();
         context.run_interval(self.tick, Self::tick);
         // There is no input yet, but raft may already have work to do.
-        self.process(|_, _| {});
+        self.process(context, |_, _| {});
     }
 
     fn step(&mut self, context: &mut Context<Self>) {
         if let Some(batch) = context.take_batch(&mut self.requests) {
             self.update_connected();
-            self.process(|core, _| core.request(batch));
+            self.process(context, |core, _| core.request(batch));
         }
         if let Some(batch) = context.take_batch(&mut self.inbound) {
             self.update_connected();
-            self.process(|core, effects| core.inbound(batch, effects));
+            self.process(context, |core, effects| core.inbound(batch, effects));
         }
         if let Some(batch) = context.take_batch(&mut self.completions) {
-            self.process(|core, effects| {
+            self.process(context, |core, effects| {
                 for completion in batch {
                     core.complete(completion, effects);
                 }

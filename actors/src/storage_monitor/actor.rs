@@ -11,10 +11,10 @@ use castd_storage::{LogIndex, MemberId};
 use tokio::sync::oneshot;
 
 use super::core::{Decision, Directory, Findings, decide};
-use crate::framework::{Actor, Context, FatalReport, Mailbox, Published, Throttle, run_blocking};
+use crate::framework::{Actor, Context, Inbox, Mailbox, Published, Throttle, run_blocking};
 use crate::messages::budgets::Budgets;
+use crate::messages::exit::{Exit, ExitSender};
 use crate::messages::raft_node::{RaftMessage, RaftStatus};
-use crate::messages::storage_monitor::{ActorStop, FailureInboxes, StorageExit};
 
 /// How often a lasting fault is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -43,16 +43,15 @@ pub struct StorageEdges {
     pub view: Published<View>,
     /// Memory is scarce once unsaved values take half of their limit, because writes then slow down.
     pub budgets: Published<Budgets>,
-    /// Ends the process when an actor has stopped.
-    pub fatal: FatalReport,
+    /// Receives why the member must end.
+    pub exit: ExitSender,
 }
 
 /// The actor. It stops once it has decided on an exit.
 pub struct StorageMonitor {
     settings: StorageSettings,
     edges: StorageEdges,
-    inboxes: FailureInboxes,
-    exit: Option<oneshot::Sender<StorageExit>>,
+    damages: Inbox<Damage>,
     /// The first damage that was reported.
     damage: Option<Damage>,
     damage_logs: Throttle,
@@ -66,18 +65,12 @@ pub struct StorageMonitor {
 }
 
 impl StorageMonitor {
-    /// Creates the actor, and the channel on which it sends why the member must exit.
-    pub fn new(
-        settings: StorageSettings,
-        edges: StorageEdges,
-        inboxes: FailureInboxes,
-    ) -> (Self, oneshot::Receiver<StorageExit>) {
-        let (exit, exit_receiver) = oneshot::channel();
-        let monitor = Self {
+    /// Creates the actor with its inbox.
+    pub fn new(settings: StorageSettings, edges: StorageEdges, damages: Inbox<Damage>) -> Self {
+        Self {
             settings,
             edges,
-            inboxes,
-            exit: Some(exit),
+            damages,
             damage: None,
             damage_logs: Throttle::new(LOG_INTERVAL),
             is_inspecting: false,
@@ -86,8 +79,7 @@ impl StorageMonitor {
             awaited_commit: None,
             decision: Decision::Serve,
             decision_logs: Throttle::new(LOG_INTERVAL),
-        };
-        (monitor, exit_receiver)
+        }
     }
 
     fn add_damage(&mut self, damage: Damage, context: &mut Context<Self>) {
@@ -138,9 +130,8 @@ impl StorageMonitor {
         });
         if decision == Decision::Exit {
             context.stop();
-            if let Some((exit, cause)) = self.exit.take().zip(exit_cause(fault, damage)) {
-                // Fails if the member is stopping anyway.
-                let _ = exit.send(cause);
+            if let Some(exit) = exit_cause(fault, damage) {
+                self.edges.exit.send(exit);
             }
             return;
         }
@@ -216,14 +207,12 @@ impl StorageMonitor {
     }
 }
 
-fn exit_cause(fault: Option<DirFault>, damage: Option<Damage>) -> Option<StorageExit> {
+fn exit_cause(fault: Option<DirFault>, damage: Option<Damage>) -> Option<Exit> {
     match (damage, fault) {
-        (Some(damage), _) => Some(StorageExit::Damaged(damage)),
-        (None, Some(DirFault::Replaced(replaced))) => Some(StorageExit::Replaced(replaced)),
-        (None, Some(DirFault::Missing(path))) => Some(StorageExit::Lost(DirLost::Missing(path))),
-        (None, Some(DirFault::Forbidden(dir))) => {
-            Some(StorageExit::Lost(DirLost::Forbidden(dir.path)))
-        }
+        (Some(damage), _) => Some(Exit::Damaged(damage)),
+        (None, Some(DirFault::Replaced(replaced))) => Some(Exit::Replaced(replaced)),
+        (None, Some(DirFault::Missing(path))) => Some(Exit::Lost(DirLost::Missing(path))),
+        (None, Some(DirFault::Forbidden(dir))) => Some(Exit::Lost(DirLost::Forbidden(dir.path))),
         (None, None) => None,
     }
 }
@@ -238,12 +227,7 @@ impl Actor for StorageMonitor {
     }
 
     fn step(&mut self, context: &mut Context<Self>) {
-        for ActorStop { actor, failure } in
-            context.take_batch(&mut self.inboxes.stops).unwrap_or_default()
-        {
-            (self.edges.fatal)(actor, failure);
-        }
-        for damage in context.take_batch(&mut self.inboxes.damages).unwrap_or_default() {
+        for damage in context.take_batch(&mut self.damages).unwrap_or_default() {
             self.add_damage(damage, context);
         }
     }

@@ -42,7 +42,7 @@ pub(super) enum Decision {
     Exit,
 }
 
-/// The first matching row decides. An actor that has stopped needs no row: the member always exits.
+/// The first matching row decides.
 pub(super) fn decide(findings: Findings) -> Decision {
     use Directory::{Forbidden, Intact, Missing, Replaced};
     let Findings { directory, has_damage, is_only_voter, is_memory_scarce, is_behind } = findings;

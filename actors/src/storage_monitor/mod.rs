@@ -2,12 +2,11 @@
 //!
 //! **Owns** that decision, which is one table in `core.rs`: warn, hand over, refuse writes, or exit.
 //!
-//! **Receives** the damaged values that reads have found, and the failures that have stopped
-//! WalWriter, Checkpointer or Mvcc ([`FailureReporter`]). It inspects the member's directories
+//! **Receives** the damaged values that reads have found. It inspects the member's directories
 //! itself, because writes to open files succeed even when no later start would find them.
 //!
-//! **Sends** RaftNode whether to refuse writes or to hand over the leadership, and the member's main
-//! task why it must exit ([`StorageExit`]).
+//! **Sends** RaftNode whether to refuse writes or to hand over the leadership, and the member's
+//! [`Exit`](crate::messages::exit::Exit).
 //!
 //! **Never** waits for the disk.
 

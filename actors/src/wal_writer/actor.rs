@@ -8,9 +8,9 @@ use castd_storage::{InjectedFault, LogIndex, is_injected};
 
 use super::WalMetrics;
 use crate::framework::{Actor, Context, Mailbox, ThreadInbox};
+use crate::messages::exit::ExitSender;
 use crate::messages::raft_node::RaftCompletion;
 use crate::messages::reply::QueryReply;
-use crate::messages::storage_monitor::FailureReporter;
 use crate::messages::wal_writer::WalMessage;
 
 /// Once this many bytes are buffered, they are written even if more messages are waiting. On a fast
@@ -27,7 +27,7 @@ pub struct WalEdges {
     /// Is told which appends are durable.
     pub raft: Mailbox<RaftCompletion>,
     /// Receives the error that has stopped WalWriter.
-    pub failures: FailureReporter,
+    pub exit: ExitSender,
 }
 
 /// What to do for a group of messages after their records have been written.
@@ -65,7 +65,7 @@ impl WalWriter {
 
     fn fail(&self, error: WalError, context: &mut Context<Self>) {
         context.stop();
-        self.edges.failures.report_stop(Self::NAME, error.into());
+        self.edges.exit.fail(Self::NAME, error);
     }
 
     /// Makes the actor read from `inbox`, and returns its previous inbox. The simulator relays the

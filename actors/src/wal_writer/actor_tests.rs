@@ -18,8 +18,8 @@ use raft::eraftpb::{Entry, HardState};
 
 use super::*;
 use crate::framework::{Driver, Inbox, MailboxRegistry, Runtime, SendError, ThreadMailbox};
+use crate::messages::exit::{Exit, ExitReceiver, ExitSender};
 use crate::messages::raft_node::RaftCompletion;
-use crate::messages::storage_monitor::{FailureInboxes, FailureReporter};
 use crate::messages::wal_writer::WalMessage;
 
 const IDENTITY: Identity =
@@ -29,7 +29,7 @@ const SEGMENT_BYTES: u64 = 1 << 16;
 /// The receiving ends of the mailboxes that WalWriter sends to.
 struct Reports {
     raft: Inbox<RaftCompletion>,
-    failures: FailureInboxes,
+    exits: ExitReceiver,
 }
 
 impl Reports {
@@ -41,8 +41,8 @@ impl Reports {
         self.raft.try_take().unwrap_or_default().into_iter().map(number).collect()
     }
 
-    fn has_failed(&self) -> bool {
-        self.failures.stops.waiting() > 0
+    fn has_failed(&mut self) -> bool {
+        matches!(self.exits.try_next(), Some(Exit::Failed { actor: "wal_writer", .. }))
     }
 }
 
@@ -50,10 +50,10 @@ fn writer(wal: Wal, registry: &Registry) -> (ThreadMailbox<WalMessage>, WalWrite
     let mailboxes = MailboxRegistry::default();
     let (mailbox, inbox) = mailboxes.thread_mailbox("wal_writer", 64);
     let (raft, raft_inbox) = mailboxes.mailbox("raft", 500);
-    let (failures, failure_inboxes) = FailureReporter::new(&mailboxes);
+    let (exit, exits) = ExitSender::new();
     let metrics = WalMetrics::new(registry).unwrap();
-    let actor = WalWriter::new(wal, WalEdges { raft, failures }, inbox, metrics);
-    (mailbox, actor, Reports { raft: raft_inbox, failures: failure_inboxes })
+    let actor = WalWriter::new(wal, WalEdges { raft, exit }, inbox, metrics);
+    (mailbox, actor, Reports { raft: raft_inbox, exits })
 }
 
 struct Running {

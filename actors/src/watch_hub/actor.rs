@@ -27,7 +27,7 @@ use crate::framework::{
     Actor, Context, Inbox, KeptViews, Published, UnsentBytes, panic_text, run_blocking,
 };
 use crate::messages::budgets::Budgets;
-use crate::messages::storage_monitor::FailureReporter;
+use crate::messages::storage_monitor::DamageReporter;
 use crate::messages::watch_hub::{
     Chunk, HubMessage, LaggingWatchers, STREAM_CAPACITY_CHUNKS, StreamId,
 };
@@ -46,7 +46,7 @@ pub struct HubEdges {
     /// The latest view of the store. May be ahead of the events that the hub has received.
     pub view: Published<View>,
     /// Receives the damage that a read of past events has found.
-    pub failures: FailureReporter,
+    pub damages: DamageReporter,
     /// The budget in which the events count until their clients have read them.
     pub unsent: UnsentBytes,
     /// Counts the views that watchers still need after a compaction.
@@ -291,7 +291,7 @@ impl WatchHub {
                             Ok(events) => hub.core.unblock(stream, events),
                             // The client resumes its watches, perhaps at another member.
                             Err(damage) => {
-                                hub.edges.failures.report_damage(damage);
+                                hub.edges.damages.report(damage);
                                 hub.close(stream);
                             }
                         }

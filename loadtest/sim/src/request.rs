@@ -1,7 +1,6 @@
 //! Requests of clients, and how a member serves them: as its gRPC services do.
 
 use castd_actors::actor_system::ActorSystem;
-use castd_actors::messages::cluster_monitor::InitialCheckError;
 use castd_actors::messages::watch_hub::{Chunk, StreamRequest, WatchStreamHandle};
 use castd_proto::castdpb::Answer;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -95,8 +94,6 @@ pub(crate) enum TaskOutput {
     Answer { to: u64, question: u64, answer: Result<Answer, Error> },
     /// The checks that precede the first client have ended.
     Admitted,
-    /// The initial corruption check has failed.
-    FailedCheck(InitialCheckError),
     /// No result that is needed.
     None,
 }

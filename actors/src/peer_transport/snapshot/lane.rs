@@ -27,7 +27,7 @@ use super::pace::PaceRequest;
 use crate::framework::{Mailbox, SendError, timer_now};
 use crate::messages::mvcc::MvccHandle;
 use crate::messages::raft_node::RaftInbound;
-use crate::messages::storage_monitor::FailureReporter;
+use crate::messages::storage_monitor::DamageReporter;
 use crate::peer_transport::connect::connector::{Connection, Connector};
 use crate::peer_transport::connect::error::LinkError;
 use crate::peer_transport::connect::ways::Ending;
@@ -60,7 +60,7 @@ pub trait SnapshotSource: Send + Sync + 'static {
 /// The [`SnapshotSource`] of a running member.
 pub(crate) struct StoreSnapshots {
     pub(crate) mvcc: MvccHandle,
-    pub(crate) failures: FailureReporter,
+    pub(crate) damages: DamageReporter,
 }
 
 impl SnapshotSource for StoreSnapshots {
@@ -69,7 +69,7 @@ impl SnapshotSource for StoreSnapshots {
     }
 
     fn report_damage(&self, damage: Damage) {
-        self.failures.report_damage(damage);
+        self.damages.report(damage);
     }
 }
 

@@ -45,6 +45,7 @@ use super::http2::{STREAM_WINDOW_BYTES, SilenceLimits, SilenceTimeout, called_ti
 use super::messages::{LinkMessage, Notice, Protocol};
 use super::*;
 use crate::framework::{Driver, Inbox, Mailbox, MailboxRegistry, Published, Publisher, Runtime};
+use crate::messages::exit::ExitSender;
 use crate::messages::peer_transport::{PeerMessage, PeerStatus};
 use crate::messages::raft_node::RaftInbound;
 
@@ -139,6 +140,7 @@ impl TestMember {
             raft,
             status,
             known_callers,
+            exit: ExitSender::new().0,
             view: view.reader(),
             snapshots: Arc::new(Source(source.reader())),
         };

@@ -15,7 +15,7 @@ use castd_actors::compactor::{AutoCompaction, Compactor, ScrubPace};
 use castd_actors::framework::{Clock, FatalReport, Published, Runtime};
 use castd_actors::lease_manager::LeaseManager;
 use castd_actors::messages::budgets::Budgets;
-use castd_actors::messages::storage_monitor::StorageExit;
+use castd_actors::messages::exit::{Exit, ExitReceiver};
 use castd_actors::mvcc::{CheckpointPolicy, Mvcc};
 use castd_actors::peer_transport::PeerParts;
 use castd_actors::raft_node::RaftNode;
@@ -24,7 +24,6 @@ use castd_actors::wal_writer::WalWriter;
 use castd_actors::watch_hub::WatchHub;
 use castd_storage::auth::Access;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
 
 use super::Member;
 use super::turns::{AnyActor, SimActor, TaskSet};
@@ -126,7 +125,7 @@ const WATCH_PROGRESS: Duration = Duration::from_secs(10);
 /// Why a process ended by itself: the name of the actor, and its error.
 pub(crate) type ExitReason = (String, String);
 
-/// The panic payload with which an actor's fatal error ends the turn.
+/// The panic payload with which an actor's panic ends the turn.
 struct ProcessExit;
 
 pub(crate) struct Process {
@@ -138,7 +137,7 @@ pub(crate) struct Process {
     compactor: SimActor<Compactor>,
     pub(crate) monitor: SimActor<ClusterMonitor>,
     storage_monitor: SimActor<StorageMonitor>,
-    storage_exit: oneshot::Receiver<StorageExit>,
+    exits: ExitReceiver,
     pub(crate) mvcc: SimActor<Mvcc>,
     wal: SimActor<WalWriter>,
     pub(crate) wal_queue: WalQueue,
@@ -206,7 +205,7 @@ impl Process {
             compactor: SimActor::new(assembled.compactor, &runtime),
             monitor: SimActor::new(assembled.cluster_monitor, &runtime),
             storage_monitor: SimActor::new(assembled.storage_monitor, &runtime),
-            storage_exit: assembled.storage_exit,
+            exits: assembled.exits,
             mvcc: SimActor::new(assembled.mvcc, &runtime),
             wal_queue: WalQueue::in_front_of(&mut assembled.wal),
             wal: SimActor::new(assembled.wal, &runtime),
@@ -224,10 +223,6 @@ impl Process {
         if config.checks != HashChecks::Off {
             let has_initial_check = config.checks != HashChecks::Comparison;
             process.tasks.push(begin_checks(process.actors.clone(), has_initial_check));
-            let actors = process.actors.clone();
-            process
-                .tasks
-                .push(async move { TaskOutput::FailedCheck(actors.wait_for_failed_check().await) });
         }
         Ok(process)
     }
@@ -237,13 +232,23 @@ impl Process {
         self.clock_ms.store(now_ms, Relaxed);
     }
 
-    /// The first fatal error that an actor has reported, or else StorageMonitor's decision to exit.
+    /// The panic of an actor, or else its exit. A removed member runs until the world stops it.
     pub(crate) fn take_exit_reason(&mut self) -> Option<ExitReason> {
-        let fatal = self.exit_reason.lock().take();
-        fatal.or_else(|| {
-            let exit = self.storage_exit.try_recv().ok()?;
-            Some((ActorKind::StorageMonitor.name().to_owned(), exit.to_string()))
-        })
+        if let Some(panic) = self.exit_reason.lock().take() {
+            return Some(panic);
+        }
+        let storage = ActorKind::StorageMonitor.name();
+        loop {
+            let (actor, error) = match self.exits.try_next()? {
+                Exit::Failed { actor, failure } => (actor, failure.reason),
+                Exit::Damaged(damage) => (storage, damage.to_string()),
+                Exit::Replaced(replaced) => (storage, replaced.to_string()),
+                Exit::Lost(lost) => (storage, lost.to_string()),
+                Exit::Inconsistent(error) => (ActorKind::ClusterMonitor.name(), error.to_string()),
+                Exit::Removed => continue,
+            };
+            return Some((actor.to_owned(), error));
+        }
     }
 
     /// `None` for PeerTransport, which the simulated network replaces, and for the tasks.
@@ -302,7 +307,8 @@ impl Process {
 /// Waits until the member has caught up, and then begins ClusterMonitor's checks.
 async fn begin_checks(actors: ActorSystem, has_initial_check: bool) -> TaskOutput {
     while actors.read_index().await.is_err() {}
-    actors.begin_checks(has_initial_check).await.map_or(TaskOutput::None, |()| TaskOutput::Admitted)
+    actors.begin_checks(has_initial_check).await;
+    TaskOutput::Admitted
 }
 
 /// A hub with a single shard.

@@ -8,11 +8,10 @@ use rand::RngExt;
 
 use super::World;
 use super::events::Event;
-use crate::WAIT;
 use crate::member::{ActorKind, DiskWork, ExitReason, HEARTBEAT, Process};
-use crate::panics;
 use crate::request::TaskOutput;
 use crate::time::{MS, Nanos, SECOND};
+use crate::{WAIT, panics};
 
 /// The interval of [`Event::Tick`].
 const TICK: Nanos = HEARTBEAT.as_nanos() as Nanos;
@@ -115,6 +114,10 @@ impl World {
         let exit_reason = match (outcome, process.take_exit_reason()) {
             // WatchHub catches its panics and goes on.
             (Ok(value), None) if panic.is_none() => return Some(value),
+            (Ok(_), Some((actor, error))) if actor == ActorKind::ClusterMonitor.name() => {
+                self.check_failed(id, &error);
+                return None;
+            }
             (_, Some(exit_reason)) => exit_reason,
             (_, None) => ("an actor".to_owned(), panic.clone().unwrap_or_default()),
         };
@@ -123,7 +126,7 @@ impl World {
     }
 
     /// Handles a process that ended by itself. Only a disk error or a moved directory is a valid
-    /// reason, a panic never. The disk may have recovered before StorageMonitor has its turn.
+    /// reason, a panic never.
     fn process_exited(&mut self, id: u64, (actor, error): &ExitReason, panic: Option<String>) {
         let member = &self.members[&id];
         let is_gone = member.disk.loss() == Some(DirLoss::Moved) && error.contains("is gone");
@@ -137,6 +140,15 @@ impl World {
         self.terminate(id, Termination::Kill);
         let downtime = self.rng.random_range(200 * MS..2 * SECOND);
         self.schedule(downtime, Event::Start { member: id });
+    }
+
+    /// Handles a process whose initial corruption check has failed.
+    fn check_failed(&mut self, id: u64, error: &str) {
+        if self.members.get(&id).is_some_and(|member| member.damage.is_none()) {
+            self.monitor.report("members agree", format!("m{id} at its start: {error}"));
+        }
+        self.trace.record(self.now, || format!("m{id} exits: {error}"));
+        self.terminate(id, Termination::Kill);
     }
 
     /// Runs a scheduled turn.
@@ -191,13 +203,6 @@ impl World {
                 self.send_answer(id, incarnation, to, question, answer);
             }
             TaskOutput::Admitted => self.monitor.count("initial check passed"),
-            TaskOutput::FailedCheck(error) => {
-                if self.members.get(&id).is_some_and(|member| member.damage.is_none()) {
-                    self.monitor.report("members agree", format!("m{id} at its start: {error}"));
-                }
-                self.trace.record(self.now, || format!("m{id} exits: {error}"));
-                self.terminate(id, Termination::Kill);
-            }
             TaskOutput::None => {}
         }
     }
