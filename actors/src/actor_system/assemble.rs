@@ -54,7 +54,9 @@ use crate::messages::storage_monitor::DamageReporter;
 use crate::messages::wal_writer::WalMessage;
 use crate::messages::watch_hub::{HubMessage, WatchHubHandle};
 use crate::mvcc::{Mvcc, MvccEdges, MvccMetrics, MvccSettings, StoreCounters};
-use crate::peer_transport::{PeerEdges, PeerMetrics, PeerParts, PeerSettings, StoreSnapshots};
+use crate::peer_transport::{
+    PeerEdges, PeerMetrics, PeerParts, PeerSettings, StatusReporter, StoreSnapshots,
+};
 use crate::raft_node::{LogStore, RaftCore, RaftEdges, RaftMetrics, RaftNode, RaftSettings, Ticks};
 use crate::storage_monitor::{StorageEdges, StorageMonitor};
 use crate::wal_writer::{WalEdges, WalMetrics, WalWriter};
@@ -192,7 +194,7 @@ pub fn assemble(
     let view = Publisher::new(initial_view);
     let compaction_hashes = Publisher::new(Vec::new());
     let raft_status = Publisher::new(RaftStatus::default());
-    let peer_status = Publisher::new(PeerStatus::default());
+    let peer_status = StatusReporter::new(mailboxes.raft_inbound.clone());
     let monitor_status = Publisher::new(MonitorStatus::default());
     let tokens = Publisher::new(SimpleTokens::new(config.token_ttl, incarnation.clock.clone()));
     let v2 = Publisher::new(V2Store::clone(&cluster.v2.0));
@@ -342,7 +344,6 @@ impl Assembler<'_> {
             wal: self.mailboxes.wal_writer.clone(),
             apply: self.mailboxes.apply_loop.clone(),
             peers: self.mailboxes.peer_transport.clone(),
-            reachable: self.published.peer_status.clone(),
             budgets: self.config.budgets.clone(),
             status,
             exit: self.exit.clone(),
@@ -388,7 +389,6 @@ impl Assembler<'_> {
             raft_requests: self.mailboxes.raft_requests.clone(),
             peers: self.mailboxes.peer_transport.clone(),
             peer_status: self.published.peer_status.clone(),
-            own: self.mailboxes.lease_manager.clone(),
         };
         let clock = &self.incarnation.clock;
         let (lease_settings, keep_alive_settings) = lease_settings(self.config);
@@ -491,7 +491,7 @@ impl Assembler<'_> {
         cluster: &ClusterState,
         messages: Inbox<PeerMessage>,
         block_files: Option<Arc<BlockFiles>>,
-        status: Publisher<PeerStatus>,
+        status: StatusReporter,
     ) -> Result<PeerParts, StartError> {
         let ActorSystemConfig { version, heartbeat, election, .. } = self.config;
         let mut settings = PeerSettings::new(self.identity, version, *heartbeat, *election);

@@ -41,8 +41,6 @@ pub struct LeaseEdges {
     pub peers: Mailbox<PeerMessage>,
     /// The status of the peers, which tells whether the leader runs etcd.
     pub peer_status: Published<PeerStatus>,
-    /// LeaseManager's own mailbox.
-    pub own: Mailbox<LeaseMessage>,
 }
 
 /// The actor that renews leases, and revokes them when they expire.
@@ -285,8 +283,7 @@ impl LeaseManager {
     }
 
     /// Asks RaftNode to confirm that this member is still the leader. With `waits_for_apply`,
-    /// RaftNode also waits until the read index is applied. The result arrives as
-    /// [`LeaseMessage::LeadershipConfirmed`].
+    /// RaftNode also waits until the read index is applied.
     fn confirm_leadership(
         &self,
         context: &mut Context<Self>,
@@ -300,15 +297,31 @@ impl LeaseManager {
                 RaftMessage::ConfirmLeader(ReadReply(reply))
             }
         });
-        // The result goes through this actor's own mailbox, so that the lease changes that are
-        // already queued there are handled first.
-        let own = self.edges.own.clone();
-        let confirmation = async move {
-            let is_confirmed = matches!(answer.await, Ok(Ok(())));
-            // The send fails only when this actor has ended.
-            let _ = own.send(LeaseMessage::LeadershipConfirmed { batch_id, is_confirmed }).await;
-        };
-        context.run_when_ready(confirmation, |_, _, ()| {});
+        context.run_when_ready(answer, move |manager, context, answer| {
+            // The lease changes that were applied before the confirmation must come first.
+            manager.handle_waiting(context);
+            manager.keep_alives.leadership_confirmed(batch_id, matches!(answer, Ok(Ok(()))));
+            manager.process_keep_alives(context);
+        });
+    }
+
+    /// Handles the messages that are in the mailbox now.
+    fn handle_waiting(&mut self, context: &mut Context<Self>) {
+        let mut left = self.messages.waiting();
+        while left > 0
+            && let Some(batch) = self.messages.try_take()
+        {
+            left = left.saturating_sub(batch.len());
+            self.handle_batch(batch, context);
+        }
+    }
+
+    fn handle_batch(&mut self, batch: Vec<LeaseMessage>, context: &mut Context<Self>) {
+        self.update_role(context);
+        for message in batch {
+            self.handle(message, context);
+        }
+        self.schedule_core_steps(context);
     }
 
     /// Proposes a remaining TTL of 0 for each lease, which clears its checkpoint. Reports the
@@ -410,9 +423,6 @@ impl LeaseManager {
             LeaseMessage::List { after, reply } => {
                 let _ = reply.send(self.core.list(after, LEASES_PER_PAGE));
             }
-            LeaseMessage::LeadershipConfirmed { batch_id, is_confirmed } => {
-                self.keep_alives.leadership_confirmed(batch_id, is_confirmed);
-            }
         }
     }
 }
@@ -426,11 +436,7 @@ impl Actor for LeaseManager {
 
     fn step(&mut self, context: &mut Context<Self>) {
         let Some(batch) = context.take_batch(&mut self.messages) else { return };
-        self.update_role(context);
-        for message in batch {
-            self.handle(message, context);
-        }
-        self.schedule_core_steps(context);
+        self.handle_batch(batch, context);
         self.process_keep_alives(context);
     }
 }

@@ -27,7 +27,6 @@ fn manager(leases: i64, leases_per_step: usize) -> (LeaseManager, Mailbox<LeaseM
         raft_requests,
         peers,
         peer_status: Published::new(PeerStatus::default()),
-        own: own.clone(),
     };
     let manager = LeaseManager::new(
         settings,

@@ -84,15 +84,6 @@ pub enum LeaseMessage {
     },
     /// Asks how many leases each client holds. Only leases announced by [`Self::GrantedTo`] count.
     Count(oneshot::Sender<Vec<(Arc<str>, u64)>>),
-    /// RaftNode has answered a request to confirm this member's leadership. LeaseManager sends this
-    /// message to itself instead of handling the answer directly. That way, it first handles the
-    /// lease changes that are already in its mailbox.
-    LeadershipConfirmed {
-        /// The id of the batch of keep-alives that waits for the confirmation.
-        batch_id: u64,
-        /// Whether the leadership is confirmed.
-        is_confirmed: bool,
-    },
 }
 
 /// A lease's remaining time.

@@ -10,8 +10,8 @@
 //! | `SetQuarantined` | ClusterMonitor | its next tick sends it again |
 //! | `SetDirectoryLost` | StorageMonitor | its next inspection sends it again |
 //! | [`RaftInbound`]: `Step`, `Snapshot` | PeerTransport's service | the service stops reading from the peer |
-//! | `SnapshotSent` | PeerTransport | the message waits for room |
-//! | `Unreachable`, `Gone` | PeerTransport | the next failure sends it again |
+//! | `Connected`, `Disconnected`, `Gone`, `EtcdPeers`, `SnapshotSent` | PeerTransport | the message waits for room |
+//! | `Unreachable` | PeerTransport | the next lost message sends it again |
 //! | [`RaftCompletion`]: `Persisted` | WalWriter | never full: see [`APPEND_WINDOW`] |
 //! | `ConfChanges` | ApplyLoop | never full: see [`COMMIT_WINDOW`] |
 //! | `Applied`, `CheckpointWritten`, `Installed` | Mvcc | never full: see [`COMMIT_WINDOW`] |
@@ -91,6 +91,12 @@ pub enum RaftInbound<S = ReceivedSnapshot> {
         /// Keeps the sender's RPC open until this value is dropped.
         hold: SnapshotHold,
     },
+    /// Raft messages can reach this peer, over a new connection. Any earlier connection has ended.
+    Connected(MemberId),
+    /// Raft messages can no longer reach this peer.
+    Disconnected(MemberId),
+    /// The first peer that runs etcd was found (`true`), or the last one is gone (`false`).
+    EtcdPeers(bool),
     /// Messages to this peer are being lost.
     Unreachable(MemberId),
     /// All connections to and from a peer are closed, and the peer refuses new connections. Its

@@ -26,6 +26,7 @@ use super::link::queue::LaneSender;
 use super::messages::{CallerEvent, CallerMessage, EtcdStream, LinkMessage, Notice};
 use super::metrics::PeerMetrics;
 use super::reachability::{Effect, OpenStreams, Reachability};
+use super::reporter::StatusReporter;
 use super::settings::PeerSettings;
 use super::snapshot::lane::{OutgoingSnapshot, SnapshotSource};
 use super::snapshot::pace::{PaceRequest, SnapshotPace};
@@ -35,7 +36,7 @@ use crate::framework::{
     Actor, Context, Inbox, Mailbox, MailboxRegistry, Published, Publisher, Throttle, timer_now,
 };
 use crate::messages::exit::{Exit, ExitSender};
-use crate::messages::peer_transport::{Lane, PeerMessage, PeerStatus};
+use crate::messages::peer_transport::{Lane, PeerMessage};
 use crate::messages::raft_node::RaftInbound;
 
 /// How often failed links are restarted, and unneeded links are stopped.
@@ -66,8 +67,8 @@ const LINK_MESSAGES_MAX: usize = 1024;
 pub struct PeerEdges {
     /// RaftNode's mailbox, for reports of lost messages and of sent snapshots.
     pub raft: Mailbox<RaftInbound>,
-    /// The reachability of the members is published here.
-    pub status: Publisher<PeerStatus>,
+    /// Tells the other actors which members are reachable.
+    pub status: StatusReporter,
     /// Publishes the ids of the peers that get their own label in the metrics of incoming requests.
     /// All other callers share one label.
     pub known_callers: Publisher<BTreeSet<MemberId>>,
@@ -104,6 +105,8 @@ pub struct PeerTransport {
     last_link_id: u64,
     removed_links: Vec<RemovedLink>,
     reachability: Reachability,
+    /// Whether the actor waits for room in RaftNode's mailbox.
+    is_awaiting_room: bool,
     snapshot_pace: SnapshotPace,
     /// The mailbox of the rate limiter that all snapshot transfers share. Before sending each piece
     /// of a snapshot, a transfer asks here how long it must wait.
@@ -138,6 +141,7 @@ impl PeerTransport {
             MailboxRegistry::default().mailbox("snapshot_pace", PACE_REQUESTS_MAX);
         Self {
             reachability: Reachability::new(settings.lane_timeout()),
+            is_awaiting_room: false,
             pace_mailbox,
             pace_inbox,
             snapshot_pace: SnapshotPace::new(
@@ -642,14 +646,13 @@ impl PeerTransport {
     }
 
     /// Tells RaftNode that the peer's process has probably exited.
-    fn report_gone(&self, peer: MemberId, runs_etcd: bool) {
+    fn report_gone(&mut self, peer: MemberId, runs_etcd: bool) {
         let Some(link) = self.links.get(&peer) else { return };
         // Discard the proposals that are queued for the peer, because RaftNode may fail them after
         // this report. If they stayed queued, the peer could receive them after a restart.
         // Depending on whether it then runs etcd or castd, it could forward them to the new leader.
         link.bulk.discard_proposals();
-        // If raft's mailbox is full, the next failed attempt to connect repeats this report.
-        let _ = self.edges.raft.try_send(RaftInbound::Gone { peer, runs_etcd });
+        self.edges.status.report_gone(peer, runs_etcd);
     }
 
     /// Updates the metrics and the log when connections to or from a peer can be opened in only one
@@ -722,8 +725,21 @@ impl PeerTransport {
         throttle.pass(timer_now())
     }
 
-    fn publish_status(&self) {
-        self.edges.status.set(Arc::new(self.reachability.status().clone()));
+    fn publish_status(&mut self) {
+        self.edges.status.publish(self.reachability.status().clone());
+    }
+
+    /// Sends the events that did not fit into RaftNode's mailbox, as soon as there is room.
+    fn send_unsent_events(&mut self, context: &mut Context<Self>) {
+        if self.is_awaiting_room || !self.edges.status.has_unsent() {
+            return;
+        }
+        self.is_awaiting_room = true;
+        context.run_when_ready(self.edges.raft.clone().reserve(), |transport, context, send| {
+            transport.is_awaiting_room = false;
+            transport.edges.status.send_reserved(send);
+            transport.send_unsent_events(context);
+        });
     }
 
     fn restart_failed_links(&mut self) {
@@ -790,6 +806,7 @@ impl Actor for PeerTransport {
                 transport.check_links(now);
                 transport.announce_key_budget();
             });
+            transport.send_unsent_events(context);
         });
     }
 
@@ -815,6 +832,7 @@ impl Actor for PeerTransport {
                 }
             });
         }
+        self.send_unsent_events(context);
     }
 }
 

@@ -42,8 +42,8 @@ fn transport() -> (PeerTransport, Registry) {
     let known_callers = Publisher::new(Default::default());
     let metrics = PeerMetrics::new(&registry, known_callers.reader()).unwrap();
     let edges = PeerEdges {
+        status: StatusReporter::new(raft.clone()),
         raft,
-        status: Publisher::new(PeerStatus::default()),
         known_callers,
         exit: ExitSender::new().0,
         view: Published::new(Store::default().view(LogIndex::new(1), Term::new(1), Arc::default())),

@@ -18,7 +18,7 @@
 //! Sends the raft messages of other members to RaftNode. These messages arrive through
 //! [`PeerService`], the gRPC service that members call. If RaftNode is slow, the sending members
 //! are blocked. Publishes in [`PeerStatus`] which members are reachable, as decided by the module
-//! `reachability`.
+//! `reachability`, and sends RaftNode each change.
 //!
 //! All lanes connect by the same rules (see `connect`). A lane uses one of these connections:
 //!
@@ -45,6 +45,7 @@ mod messages;
 mod metrics;
 mod rafthttp;
 mod reachability;
+mod reporter;
 mod settings;
 mod snapshot;
 #[cfg(test)]
@@ -59,6 +60,7 @@ pub use connect::http2;
 pub use grpc::service::{PeerService, QuestionHandler};
 pub use metrics::PeerMetrics;
 pub use rafthttp::{CASTD_VERSION_HEADER, hash_answer, hash_request, peer_error};
+pub use reporter::StatusReporter;
 pub use settings::{BackoffLimits, EtcdLimits, PeerSettings, SILENCE_TIMEOUT};
 pub use snapshot::lane::SnapshotSource;
 pub(crate) use snapshot::lane::StoreSnapshots;

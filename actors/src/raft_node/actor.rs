@@ -1,7 +1,6 @@
 //! The actor that wraps [`RaftCore`]. It passes incoming messages to the core, and sends the core's
 //! output to the other actors.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castd_storage::snapshot::ReceivedSnapshot;
@@ -15,7 +14,7 @@ use crate::framework::{
 use crate::messages::apply_loop::{ApplyMessage, Install};
 use crate::messages::budgets::Budgets;
 use crate::messages::exit::ExitSender;
-use crate::messages::peer_transport::{PeerMessage, PeerStatus};
+use crate::messages::peer_transport::PeerMessage;
 use crate::messages::raft_node::{
     RaftCompletion, RaftInbound, RaftMessage, RaftStatus, read_spacing,
 };
@@ -31,9 +30,6 @@ pub struct RaftEdges {
     pub apply: Mailbox<ApplyMessage>,
     /// The mailbox of PeerTransport, which delivers raft messages to the peers.
     pub peers: Mailbox<PeerMessage>,
-    /// Says which members are connected. RaftNode reads this status before each tick and each batch
-    /// of messages.
-    pub reachable: Published<PeerStatus>,
     /// The memory limits. RaftNode reads them before each tick.
     pub budgets: Published<Budgets>,
     /// The status that RaftNode publishes.
@@ -50,8 +46,6 @@ pub struct RaftNode {
     edges: RaftEdges,
     /// The heartbeat interval.
     tick: Duration,
-    /// The status of the peers, as it was last passed to the core.
-    reachable: Arc<PeerStatus>,
     last_tick: Instant,
     last_read: LastRead,
     requests: Inbox<RaftMessage>,
@@ -79,12 +73,10 @@ impl RaftNode {
     ) -> Self {
         // A placeholder: `Actor::start` sets `last_tick` and `last_read.sent_at` again.
         let last_tick = Instant::now();
-        let reachable = Arc::default();
         Self {
             core,
             edges,
             tick,
-            reachable,
             last_tick,
             last_read: LastRead { context: 0, sent_at: last_tick },
             requests,
@@ -167,7 +159,6 @@ impl RaftNode {
 
     fn tick(&mut self, context: &mut Context<Self>) {
         self.check_tick_delay(context.now());
-        self.update_connected();
         self.core.set_budgets(self.edges.budgets.get().raft);
         self.process(context, |core, _| core.tick());
     }
@@ -194,25 +185,6 @@ impl RaftNode {
         self.process(context, |core, _| core.overlap_reads());
         // Record the request that was just sent, and set the timer again if reads still wait.
         self.pace_reads(context);
-    }
-
-    /// Passes the connected members to the core if they changed.
-    fn update_connected(&mut self) {
-        let reachable = self.edges.reachable.get();
-        if Arc::ptr_eq(&reachable, &self.reachable) {
-            return;
-        }
-        // A peer may have disconnected and reconnected since the last call, and the core must see
-        // that as a new connection. So first pass only the peers that stayed connected, which makes
-        // the core forget the other peers. Then pass all connected peers.
-        let previous = &self.reachable.active_since;
-        let current = &reachable.active_since;
-        let stayed_connected =
-            current.iter().filter(|(id, since)| previous.get(*id) == Some(*since));
-        self.core.set_connected(stayed_connected.map(|(id, _)| *id));
-        self.core.set_connected(current.keys().copied());
-        self.core.set_etcd_peers(reachable.oldest_etcd().is_some());
-        self.reachable = reachable;
     }
 
     /// Logs a warning if this member is the leader and its tick is late. A late tick delays the
@@ -258,11 +230,9 @@ impl Actor for RaftNode {
 
     fn step(&mut self, context: &mut Context<Self>) {
         if let Some(batch) = context.take_batch(&mut self.requests) {
-            self.update_connected();
             self.process(context, |core, _| core.request(batch));
         }
         if let Some(batch) = context.take_batch(&mut self.inbound) {
-            self.update_connected();
             self.process(context, |core, effects| core.inbound(batch, effects));
         }
         if let Some(batch) = context.take_batch(&mut self.completions) {

@@ -56,7 +56,7 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     /// yet.
     leader_seen_at: Tick,
     /// The connected members, each with the tick at which it connected.
-    connected_since: BTreeMap<MemberId, Tick>,
+    pub(super) connected_since: BTreeMap<MemberId, Tick>,
     elections: Elections,
     slow_disks: SlowDisks,
     late_votes: LateVotes,
@@ -195,6 +195,13 @@ impl<S> RaftCore<S> {
                 RaftInbound::Snapshot { message, state, hold } => {
                     self.step_snapshot(message, state, hold, effects);
                 }
+                RaftInbound::Connected(peer) => {
+                    self.connected_since.insert(peer, self.now);
+                }
+                RaftInbound::Disconnected(peer) => {
+                    self.connected_since.remove(&peer);
+                }
+                RaftInbound::EtcdPeers(has_any) => self.slow_disks.has_etcd_peers = has_any,
                 RaftInbound::Unreachable(id) => self.node.report_unreachable(id.get()),
                 RaftInbound::Gone { peer, runs_etcd } => {
                     let failover = &mut self.elections.failover;
@@ -376,20 +383,6 @@ impl<S> RaftCore<S> {
     /// still unanswered.
     pub(super) fn overlap_reads(&mut self) {
         self.reads.allow_overlap();
-    }
-
-    /// Sets the members that are connected now.
-    pub fn set_connected(&mut self, connected: impl IntoIterator<Item = MemberId>) {
-        let before = std::mem::take(&mut self.connected_since);
-        for id in connected {
-            let since = before.get(&id).copied().unwrap_or(self.now);
-            self.connected_since.insert(id, since);
-        }
-    }
-
-    /// Sets whether any peer runs etcd.
-    pub(super) fn set_etcd_peers(&mut self, has_etcd_peers: bool) {
-        self.slow_disks.has_etcd_peers = has_etcd_peers;
     }
 
     /// Tells raft that `messages` were lost because PeerTransport's mailbox was full.

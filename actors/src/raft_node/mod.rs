@@ -1,7 +1,7 @@
 //! RaftNode: the actor that runs the Raft protocol for this member.
 //!
 //! Owns the state of raft-rs, and the recent part of the raft log in memory. Receives proposals,
-//! read requests, raft messages from peers, ticks, and *completions*. A completion reports that the
+//! read requests, raft messages from peers, changes of connections, ticks, and *completions*. A completion reports that the
 //! WAL has made appends durable, that Mvcc has applied entries, or that a checkpoint was written.
 //! Sends appends to WalWriter, committed entries to ApplyLoop and messages to PeerTransport, and
 //! publishes [`RaftStatus`].

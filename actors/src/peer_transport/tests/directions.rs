@@ -104,3 +104,23 @@ async fn callback_is_refused_without_the_ids_of_the_cluster() {
     let mut connection = stranger.connect_http(&format!("http://{}", a.address)).await.unwrap();
     assert_eq!(connection.fetch(request).await.unwrap().body(), "cluster ID mismatch");
 }
+
+#[actix::test]
+async fn changes_of_a_connection_wait_for_room_in_the_mailbox_of_raft() {
+    tokio::time::pause();
+    let (mut a, _b, to_b, to_a) = relayed_pair(Mode::Cut, Mode::Cut, |_| {}).await;
+    while a.raft.try_send(RaftInbound::Step(Vec::new())).is_ok() {}
+    to_b.set(Mode::Open);
+    to_a.set(Mode::Open);
+    a.wait_connected().await;
+    a.flush().await;
+    for _ in 0..3 {
+        let batch = with_timeout(a.inbound.next()).await.unwrap();
+        if batch.iter().any(|event| matches!(event, RaftInbound::Connected(B))) {
+            return;
+        }
+        // Under a flood of raft messages, the mailbox is full again at once.
+        while a.raft.try_send(RaftInbound::Step(Vec::new())).is_ok() {}
+    }
+    panic!("raft has not heard of the connection");
+}

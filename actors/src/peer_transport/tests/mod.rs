@@ -109,6 +109,7 @@ fn settings(cluster_id: ClusterId, member_id: MemberId) -> PeerSettings {
 /// sends and receives the raft messages instead.
 struct TestMember {
     settings: PeerSettings,
+    raft: Mailbox<RaftInbound>,
     inbound: Inbox<RaftInbound>,
     queued: VecDeque<RaftInbound>,
     transport: Mailbox<PeerMessage>,
@@ -130,14 +131,14 @@ impl TestMember {
         let (transport, messages) = mailboxes.mailbox("peer_transport", 1024);
         let view =
             Publisher::new(Store::default().view(LogIndex::new(1), Term::new(1), Arc::default()));
-        let status = Publisher::new(PeerStatus::default());
+        let status = StatusReporter::new(raft.clone());
         let source = Publisher::new(ExportAction::Fail);
         let registry = Registry::new();
         let known_callers = Publisher::new(Default::default());
         let metrics = PeerMetrics::new(&registry, known_callers.reader()).unwrap();
         let status_reader = status.reader();
         let edges = PeerEdges {
-            raft,
+            raft: raft.clone(),
             status,
             known_callers,
             exit: ExitSender::new().0,
@@ -172,6 +173,7 @@ impl TestMember {
         tokio::spawn(serve(listener, service.clone()));
         Self {
             settings,
+            raft,
             inbound,
             queued: VecDeque::new(),
             transport,
@@ -218,11 +220,18 @@ impl TestMember {
         self.post(PeerMessage::Send(messages));
     }
 
-    /// Waits for the next message to raft.
+    /// Waits for the next message to raft, other than a change of a connection.
     async fn next_inbound(&mut self) -> RaftInbound {
         loop {
-            if let Some(next) = self.queued.pop_front() {
-                return next;
+            while let Some(next) = self.queued.pop_front() {
+                if !matches!(
+                    next,
+                    RaftInbound::Connected(_)
+                        | RaftInbound::Disconnected(_)
+                        | RaftInbound::EtcdPeers(_)
+                ) {
+                    return next;
+                }
             }
             self.queued
                 .extend(with_timeout(self.inbound.next()).await.expect("the service is running"));

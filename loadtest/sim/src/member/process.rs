@@ -271,7 +271,11 @@ impl Process {
     /// The time until an actor needs a turn; `None` if it waits only for other actors.
     pub(crate) fn next_turn(&mut self, kind: ActorKind) -> Option<Duration> {
         let has_work = match kind {
-            ActorKind::PeerTransport => self.peers.messages.waiting() > 0,
+            ActorKind::PeerTransport => {
+                let edges = &self.peers.edges;
+                let can_report = edges.status.has_unsent() && edges.raft.room() > 0;
+                can_report || self.peers.messages.waiting() > 0
+            }
             ActorKind::Tasks => self.tasks.is_woken(),
             ActorKind::WalWriter => self.wal.is_woken() || !self.wal_queue.is_empty(),
             ActorKind::Mvcc if !self.mvcc.actor().has_room() => return None,

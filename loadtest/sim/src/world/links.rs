@@ -1,9 +1,6 @@
 //! Links between members: connected, broken, and connected again.
 
-use std::sync::Arc;
-
 use castd_actors::messages::peer_transport::PeerStatus;
-use castd_actors::messages::raft_node::RaftInbound;
 use castd_storage::MemberId;
 use rand::RngExt;
 
@@ -118,12 +115,9 @@ impl World {
 
     /// Tells a member that `peer` is gone, whether that is true or not.
     pub(super) fn report_gone(&mut self, id: u64, peer: u64) {
-        let Some(process) = self.process(id) else { return };
-        let _ = process
-            .peers
-            .edges
-            .raft
-            .try_send(RaftInbound::Gone { peer: MemberId::new(peer), runs_etcd: false });
+        let Some(incarnation) = self.process(id).map(|process| process.incarnation) else { return };
+        let Some(process) = self.process_mut(id, incarnation) else { return };
+        process.peers.edges.status.report_gone(MemberId::new(peer), false);
         self.wake(id);
     }
 
@@ -171,7 +165,7 @@ impl World {
         let Some(process) = self.process_mut(id, incarnation) else { return };
         let status =
             PeerStatus { removed: true, ..PeerStatus::clone(&process.peers.edges.status.get()) };
-        process.peers.edges.status.set(Arc::new(status));
+        process.peers.edges.status.publish(status);
     }
 
     fn link_connected(&mut self, from: u64, incarnation: u16, to: u64, to_incarnation: u16) {
@@ -218,11 +212,12 @@ impl World {
             .map(|(to, connected_at)| (MemberId::new(to), process.instant(connected_at)))
             .collect();
         let removed = process.peers.edges.status.get().removed;
-        process.peers.edges.status.set(Arc::new(PeerStatus {
+        process.peers.edges.status.publish(PeerStatus {
             active_since,
             removed,
             ..PeerStatus::default()
-        }));
+        });
+        self.wake(from);
     }
 
     pub(super) fn disconnect(&mut self, from: u64, incarnation: u16, to: u64) {

@@ -186,6 +186,7 @@ impl World {
         let mut snapshots = Vec::new();
         let mut questions = Vec::new();
         let mut campaigns = false;
+        process.peers.edges.status.send_unsent();
         while let Some(batch) = process.peers.messages.try_take() {
             for message in batch {
                 match message {

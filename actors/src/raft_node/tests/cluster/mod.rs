@@ -488,3 +488,14 @@ fn conf_change(kind: ConfChangeType, member_id: u64) -> ConfChange {
     };
     castd_storage::log_entry::conf_change(0, &change)
 }
+
+impl<S> RaftCore<S> {
+    /// Sends the events that make exactly these peers connected.
+    fn set_connected(&mut self, connected: impl IntoIterator<Item = MemberId>) {
+        let before: BTreeSet<MemberId> = self.connected_since.keys().copied().collect();
+        let after: BTreeSet<MemberId> = connected.into_iter().collect();
+        let ended = before.difference(&after).copied().map(RaftInbound::Disconnected);
+        let begun = after.difference(&before).copied().map(RaftInbound::Connected);
+        self.inbound(ended.chain(begun).collect(), &mut Effects::default());
+    }
+}

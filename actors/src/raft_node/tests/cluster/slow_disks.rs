@@ -367,7 +367,9 @@ fn stall_of_all_disks_changes_nothing_even_if_one_disk_stalls_first() {
 fn slow_leader_that_is_cut_off_steps_down_and_confirms_nothing() {
     for has_etcd_peers in [false, true] {
         let (mut sim, leader) = settled(15, &[1, 2, 3]);
-        sim.step(leader, |core, _| core.set_etcd_peers(has_etcd_peers));
+        sim.step(leader, |core, effects| {
+            core.inbound(vec![RaftInbound::EtcdPeers(has_etcd_peers)], effects)
+        });
         let mut disks = Disks::new(&mut sim, |_| 22).with_writes(1);
         disks.run(&mut sim, 5 * ELECTION_TICKS);
         sim.isolate(leader);
