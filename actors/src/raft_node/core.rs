@@ -20,6 +20,7 @@ use super::flow_control::{
     COMMITTED_BYTES_MAX, FlowControl, MESSAGE_BYTES_MAX, UNCOMMITTED_BYTES_MAX, compact_log,
     inflight_max, step_append_response,
 };
+use super::handover::Handover;
 use super::internals;
 use super::log_store::LogStore;
 use super::log_writes::LogWrites;
@@ -58,6 +59,7 @@ pub struct RaftCore<S = ReceivedSnapshot> {
     /// The connected members, each with the tick at which it connected.
     pub(super) connected_since: BTreeMap<MemberId, Tick>,
     elections: Elections,
+    handover: Handover,
     slow_disks: SlowDisks,
     late_votes: LateVotes,
     acknowledgements: Acknowledgements,
@@ -111,6 +113,7 @@ impl<S> RaftCore<S> {
             leader_seen_at: Tick::START,
             connected_since: BTreeMap::new(),
             elections: Elections::new(&settings),
+            handover: Handover::default(),
             slow_disks: SlowDisks::new(&settings),
             late_votes: LateVotes::default(),
             acknowledgements: Acknowledgements::default(),
@@ -153,6 +156,7 @@ impl<S> RaftCore<S> {
                 RaftMessage::TransferLeader { to, reply } => {
                     self.elections.transfer(
                         &mut self.node,
+                        &mut self.handover,
                         &self.connected_since,
                         to,
                         reply,
@@ -359,9 +363,10 @@ impl<S> RaftCore<S> {
                 .room_to_propose(&self.node.raft, self.applies.applied())
                 == 0,
         };
-        self.slow_disks.tick(&mut self.node, &self.connected_since, store_load);
+        self.handover.forget(self.node.raft.leader());
+        self.slow_disks.tick(&mut self.node, &mut self.handover, &self.connected_since, store_load);
         if let Some(quarantine) = &mut self.quarantine {
-            quarantine.tick(&mut self.node, &self.connected_since, self.now);
+            quarantine.tick(&mut self.node, &mut self.handover, &self.connected_since, self.now);
         }
         self.snapshots.report_failures(&mut self.node, self.now);
         self.elections.hasten_first_election(&mut self.node, &self.connected_since);
@@ -405,7 +410,7 @@ impl<S> RaftCore<S> {
         let health = self.health();
         self.elections.campaign_if_only_voter(&mut self.node, health);
         self.elections.failover.campaign_if_due(&mut self.node, health, self.now);
-        self.elections.redirect_transfer(&mut self.node, &self.connected_since);
+        self.elections.redirect_transfer(&mut self.node, &mut self.handover, &self.connected_since);
         loop {
             let room_bytes =
                 self.flow_control.room_to_propose(&self.node.raft, self.applies.applied());
@@ -628,7 +633,9 @@ impl<S> RaftCore<S> {
             let deadline = self.now + self.settings.request_timeout_ticks;
             self.removal = Removal::new(raft, index, deadline);
             self.outgoing.extend(self.removal.heartbeats(self.now, raft.current_term()));
-            self.outgoing.extend(step_down_after_removal(&mut self.node, &self.connected_since));
+            let last_messages =
+                step_down_after_removal(&mut self.node, &mut self.handover, &self.connected_since);
+            self.outgoing.extend(last_messages);
         }
         if is_only_voter(&self.node.raft) {
             self.elections.must_campaign = true;

@@ -1,7 +1,6 @@
 //! Elections and leadership transfers.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use castd_storage::{Error, MemberId};
 use raft::eraftpb::Message;
@@ -12,6 +11,7 @@ use tokio::sync::oneshot;
 
 use super::campaign::{Health, Reason, may_campaign};
 use super::failover::Failover;
+use super::handover::{self, Handover, successors};
 use super::internals;
 use super::log_store::LogStore;
 use super::settings::RaftSettings;
@@ -224,6 +224,7 @@ impl Elections {
     pub(super) fn transfer(
         &mut self,
         node: &mut RawNode<LogStore>,
+        handover: &mut Handover,
         connected_since: &BTreeMap<MemberId, Tick>,
         to: MemberId,
         reply: oneshot::Sender<Result<(), Error>>,
@@ -231,7 +232,7 @@ impl Elections {
     ) {
         let outcome = match transfer_target(&node.raft, connected_since, to) {
             Ok(target) if target != node.raft.own_id() => {
-                node.transfer_leader(target.get());
+                handover.begin(node, handover::Reason::Requested, &[target]);
                 let deadline = now + self.request_timeout;
                 self.transfers.push(Transfer { to, deadline, reply });
                 return;
@@ -250,6 +251,7 @@ impl Elections {
     pub(super) fn redirect_transfer(
         &self,
         node: &mut RawNode<LogStore>,
+        handover: &mut Handover,
         connected_since: &BTreeMap<MemberId, Tick>,
     ) {
         let transferee = node.raft.lead_transferee.map(MemberId::new);
@@ -258,9 +260,9 @@ impl Elections {
         if is_target_disconnected
             && self.transfers.iter().any(|transfer| transfer.to == MemberId::NONE)
         {
-            match best_successor(&node.raft, connected_since) {
-                Some(successor) => node.transfer_leader(successor.get()),
-                None => internals::abort_transfer(node),
+            let candidates = successors(&node.raft, connected_since);
+            if !handover.begin(node, handover::Reason::Requested, &candidates) {
+                internals::abort_transfer(node);
             }
         }
     }
@@ -328,7 +330,7 @@ fn transfer_target(
         return Err(Error::NotLeader);
     }
     if to == MemberId::NONE {
-        return best_successor(raft, connected_since).ok_or(Error::Unhealthy);
+        return successors(raft, connected_since).first().copied().ok_or(Error::Unhealthy);
     }
     if to != raft.own_id() && !voters(raft).contains(&to) {
         return Err(Error::BadLeaderTransferee);
@@ -336,39 +338,11 @@ fn transfer_target(
     Ok(to)
 }
 
-/// The best candidate for the next leader: the most up-to-date connected voter, other than this
-/// member.
-fn best_successor(
-    raft: &Raft<LogStore>,
-    connected_since: &BTreeMap<MemberId, Tick>,
-) -> Option<MemberId> {
-    successors(raft, connected_since).first().copied()
-}
-
-/// The candidates for the next leader: all connected voters except this member. The most up-to-date
-/// voter comes first.
-pub(super) fn successors(
-    raft: &Raft<LogStore>,
-    connected_since: &BTreeMap<MemberId, Tick>,
-) -> Vec<MemberId> {
-    let mut ranked = BTreeSet::new();
-    for id in voters(raft) {
-        if id != raft.own_id()
-            && connected_since.contains_key(&id)
-            && let Some(progress) = raft.progress(id)
-        {
-            // Recently active voters come first, then longer logs, then lower ids.
-            let suitability = (progress.recent_active, progress.matched);
-            ranked.insert((Reverse(suitability), id));
-        }
-    }
-    ranked.into_iter().map(|(_, id)| id).collect()
-}
-
 /// Steps down after this leader was removed or demoted to a learner; raft-rs does not step down by
 /// itself. Returns the leader's last messages, which must be sent without waiting for the disk.
 pub(super) fn step_down_after_removal(
     node: &mut RawNode<LogStore>,
+    handover: &mut Handover,
     connected_since: &BTreeMap<MemberId, Tick>,
 ) -> Vec<Message> {
     tracing::info!("stepping down: this member was removed or has no vote any more");
@@ -376,8 +350,9 @@ pub(super) fn step_down_after_removal(
     // it has applied the removal. `MsgTimeoutNow` could make it campaign too early, and as a
     // candidate it would ignore the heartbeats that announce the removal.
     let has_several_voters = voters(&node.raft).len() > 1;
-    if has_several_voters && let Some(successor) = best_successor(&node.raft, connected_since) {
-        internals::order_campaign(node, successor);
+    if has_several_voters {
+        let candidates = successors(&node.raft, connected_since);
+        handover.begin(node, handover::Reason::Removed, &candidates);
     }
     let messages = std::mem::take(internals::unsent_messages(node));
     internals::step_down(node);

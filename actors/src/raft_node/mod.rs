@@ -13,7 +13,9 @@
 //! [`RaftCore`] connects raft-rs with smaller state machines, each in a file of its own:
 //! `elections`, `failover`, `slow_disks`, `quarantine`, `proposals`, `read_index`, `snapshots`,
 //! `membership`, `removal`, `revocations` and `flow_control`. `campaign` decides whether this member
-//! may campaign. Only `internals` changes the fields of raft-rs. All of these count time in
+//! may campaign, and `handover` begins each transfer of the leadership. `log_writes` holds messages
+//! back until the log is durable, and `applies` paces the committed entries.
+//! Only `internals` changes the fields of raft-rs. All of these count time in
 //! heartbeat intervals; see `tick`.
 
 mod acknowledgements;
@@ -26,6 +28,7 @@ mod effects;
 mod elections;
 mod failover;
 mod flow_control;
+mod handover;
 mod internals;
 mod invariants;
 mod log_store;

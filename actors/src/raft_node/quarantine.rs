@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use castd_storage::MemberId;
 use raft::{RawNode, StateRole};
 
-use super::elections::successors;
+use super::handover::{Handover, Reason, successors};
 use super::log_store::LogStore;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
@@ -26,15 +26,13 @@ const TRANSFER_INTERVAL_TIMEOUTS: u64 = 2;
 pub(super) struct Quarantine {
     /// The last tick at which there was a leader.
     leader_seen_at: Tick,
-    /// Number of leadership transfers that this member has started since it became leader.
-    handovers: usize,
     /// The earliest tick at which the next leadership transfer may start.
     next_handover_at: Tick,
 }
 
 impl Quarantine {
     pub(super) fn new(now: Tick) -> Self {
-        Self { leader_seen_at: now, handovers: 0, next_handover_at: Tick::START }
+        Self { leader_seen_at: now, next_handover_at: Tick::START }
     }
 
     pub(super) fn leaderless_ticks(&self, now: Tick) -> Ticks {
@@ -45,6 +43,7 @@ impl Quarantine {
     pub(super) fn tick(
         &mut self,
         node: &mut RawNode<LogStore>,
+        handover: &mut Handover,
         connected_since: &BTreeMap<MemberId, Tick>,
         now: Tick,
     ) {
@@ -53,23 +52,14 @@ impl Quarantine {
             self.leader_seen_at = now;
         }
         if raft.state != StateRole::Leader {
-            self.handovers = 0;
             self.next_handover_at = Tick::START;
             return;
         }
         if now < self.next_handover_at {
             return;
         }
-        // Each attempt tries the next successor, because the best successor may be quarantined too.
-        let successors = successors(raft, connected_since);
-        if !successors.is_empty() {
-            let to = successors[self.handovers % successors.len()];
-            tracing::warn!(
-                to = %to,
-                "data differs from other members: transferring the leadership"
-            );
-            node.transfer_leader(to.get());
-            self.handovers += 1;
+        let candidates = successors(raft, connected_since);
+        if handover.begin(node, Reason::Quarantined, &candidates) {
             self.next_handover_at = now + TRANSFER_INTERVAL_TIMEOUTS * node.raft.timeout_ticks();
         }
     }

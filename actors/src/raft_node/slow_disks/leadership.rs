@@ -4,13 +4,13 @@
 //! An election on slow disks takes several syncs, in which no lease is renewed. So a leader gives
 //! way only if a majority could do much better without it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use castd_storage::{InjectedFault, LogIndex, MemberId, Term, is_injected};
 use raft::{ProgressState, Raft, RawNode, StateRole};
 
 use super::pace::Pace;
-use crate::raft_node::elections::successors;
+use crate::raft_node::handover::{Handover, Reason, successors};
 use crate::raft_node::internals;
 use crate::raft_node::log_store::LogStore;
 use crate::raft_node::tick::{Tick, Ticks};
@@ -69,8 +69,8 @@ impl Leadership {
     pub(super) fn tick(
         &mut self,
         node: &mut RawNode<LogStore>,
+        handover: &mut Handover,
         connected_since: &BTreeMap<MemberId, Tick>,
-        tried_successors: &mut BTreeSet<MemberId>,
         peers_may_be_syncing: bool,
     ) {
         let raft = &node.raft;
@@ -84,10 +84,11 @@ impl Leadership {
         if self.is_blocking_others(raft) {
             tracing::warn!("nothing commits, and the other members may do better: stepping down");
             internals::step_down(node);
-        } else if raft.lead_transferee.is_none()
-            && let Some(successor) = self.faster_successor(raft, connected_since, tried_successors)
-        {
-            self.hand_over(node, successor, tried_successors);
+        } else if raft.lead_transferee.is_none() {
+            let candidates = self.faster_successors(raft, connected_since, handover);
+            if !candidates.is_empty() {
+                self.give_way(node, handover, &candidates);
+            }
         }
     }
 
@@ -135,45 +136,45 @@ impl Leadership {
         is_fast && self.is_working(raft, id)
     }
 
-    /// The fastest follower, if the leader's disk has lacked committed entries for too long, and a
-    /// majority is faster.
+    /// The faster followers, fastest first, if the leader's disk has lacked committed entries for too
+    /// long, and a majority is faster.
     ///
     /// A successor that has not won may be cut off from the others, and each try costs an election.
     /// So only a stalled leader chooses the same successor again.
-    fn faster_successor(
+    fn faster_successors(
         &self,
         raft: &Raft<LogStore>,
         connected_since: &BTreeMap<MemberId, Tick>,
-        tried: &BTreeSet<MemberId>,
-    ) -> Option<MemberId> {
+        handover: &Handover,
+    ) -> Vec<MemberId> {
         // Each election restarts all TTLs, so a single short stall must not cause an election.
         let timeout = raft.timeout_ticks();
         let wait_max = if self.own_disk.last() >= timeout { timeout } else { 2 * timeout };
         if self.behind_commit.waiting() < wait_max {
-            return None;
+            return Vec::new();
         }
         let mut faster = successors(raft, connected_since);
         faster.retain(|id| self.is_faster(raft, *id, self.own_disk.waiting()));
         if !self.is_majority(faster.len()) {
-            return None;
+            return Vec::new();
         }
         if !self.is_own_disk_stalled {
-            faster.retain(|id| !tried.contains(id));
+            faster.retain(|id| !handover.has_tried(*id));
         }
-        faster.into_iter().min_by_key(|id| (tried.contains(id), self.followers[id].disk.time()))
+        faster.sort_by_key(|id| self.followers[id].disk.time());
+        faster
     }
 
-    /// A follower to take over from a stalled store, if a majority works without this member, which
-    /// refuses further entries. That majority must have the whole log, except for voters that only
+    /// The followers that can take over from a stalled store, if a majority works without this member,
+    /// which refuses further entries. That majority must have the whole log, except for voters that only
     /// a successor can help: they are cut off from this member, or wait for its store's snapshot.
-    pub(super) fn caught_up_successor(
+    pub(super) fn caught_up_successors(
         &self,
         raft: &Raft<LogStore>,
         connected_since: &BTreeMap<MemberId, Tick>,
-        tried: &BTreeSet<MemberId>,
-    ) -> Option<MemberId> {
+    ) -> Vec<MemberId> {
         if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
-            return None;
+            return Vec::new();
         }
         let mut caught_up = Vec::new();
         let mut awaiting_snapshot = 0;
@@ -189,10 +190,10 @@ impl Leadership {
             }
         }
         if !self.is_majority(caught_up.len() + awaiting_snapshot + self.cut_voters()) {
-            return None;
+            return Vec::new();
         }
         caught_up.retain(|id| self.reaches_majority_without_leader(*id));
-        caught_up.into_iter().min_by_key(|id| tried.contains(id))
+        caught_up
     }
 
     /// A follower that sends no report is taken to reach all voters.
@@ -203,20 +204,17 @@ impl Leadership {
         }
     }
 
-    fn hand_over(
+    fn give_way(
         &mut self,
         node: &mut RawNode<LogStore>,
-        successor: MemberId,
-        tried: &mut BTreeSet<MemberId>,
+        handover: &mut Handover,
+        candidates: &[MemberId],
     ) {
         if self.has_tried_transfer {
             tracing::warn!("the disk stalls and no member took over: stepping down");
             internals::step_down(node);
         } else {
-            tracing::warn!(to = %successor, "the disk stalls: transferring the leadership");
-            node.transfer_leader(successor.get());
-            self.has_tried_transfer = true;
-            tried.insert(successor);
+            self.has_tried_transfer = handover.begin(node, Reason::SlowDisk, candidates);
         }
     }
 

@@ -20,23 +20,25 @@ mod own_disk;
 mod own_store;
 mod pace;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use castd_storage::{LogIndex, MemberId};
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, Raft, RawNode, StateRole};
 
-pub(super) use self::late_votes::LateVotes;
 use self::leadership::{Leadership, Report};
 use self::own_disk::OwnDisk;
 use self::own_store::OwnStore;
-pub(super) use self::own_store::StoreLoad;
 use self::pace::Pace;
+use super::handover::{Handover, Reason};
 use super::log_store::LogStore;
 use super::settings::RaftSettings;
 use super::tick::{Tick, Ticks};
 use super::typed::TypedRaft;
 use super::voters::voters;
+
+pub(super) use self::late_votes::LateVotes;
+pub(super) use self::own_store::StoreLoad;
 
 #[derive(Debug)]
 pub(super) struct SlowDisks {
@@ -53,8 +55,6 @@ pub(super) struct SlowDisks {
     commits: Pace,
     /// `None` unless this member leads.
     leadership: Option<Leadership>,
-    /// The targets of this member's handovers. A target is removed once it is seen as the leader.
-    tried_successors: BTreeSet<MemberId>,
 }
 
 impl SlowDisks {
@@ -68,7 +68,6 @@ impl SlowDisks {
             announced_commit: LogIndex::ZERO,
             commits: Pace::default(),
             leadership: None,
-            tried_successors: BTreeSet::new(),
         }
     }
 
@@ -77,6 +76,7 @@ impl SlowDisks {
     pub(super) fn tick(
         &mut self,
         node: &mut RawNode<LogStore>,
+        handover: &mut Handover,
         connected_since: &BTreeMap<MemberId, Tick>,
         store_load: StoreLoad,
     ) {
@@ -88,7 +88,6 @@ impl SlowDisks {
         self.connected_voters = voters(raft).into_iter().filter(is_connected).count() as u64;
         if raft.state != StateRole::Leader {
             self.leadership = None;
-            self.tried_successors.remove(&raft.leader());
             return;
         }
         let term = raft.current_term();
@@ -97,15 +96,12 @@ impl SlowDisks {
             self.leadership.get_or_insert_with(|| Leadership::new(term, self.request_timeout));
         leadership.is_own_disk_stalled = self.own.is_stalled();
         let peers_may_be_syncing = self.has_etcd_peers && self.own.is_slow();
-        leadership.tick(node, connected_since, &mut self.tried_successors, peers_may_be_syncing);
-        if self.store.wants_handover()
-            && let Some(successor) =
-                leadership.caught_up_successor(&node.raft, connected_since, &self.tried_successors)
-        {
-            tracing::warn!(to = %successor, "the store is stalled: transferring the leadership");
-            node.transfer_leader(successor.get());
-            self.tried_successors.insert(successor);
-            self.store.begin_handover();
+        leadership.tick(node, handover, connected_since, peers_may_be_syncing);
+        if self.store.wants_handover() {
+            let candidates = leadership.caught_up_successors(&node.raft, connected_since);
+            if handover.begin(node, Reason::StalledStore, &candidates) {
+                self.store.begin_handover();
+            }
         }
     }
 
