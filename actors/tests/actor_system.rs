@@ -5,7 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use castd_actors::actor_system::data_dir::{InitialState, RealDataDir, open};
-use castd_actors::actor_system::{ActorSystem, ActorSystemConfig, Running, WatchThreads, start};
+use castd_actors::actor_system::{
+    ActorSystem, ActorSystemConfig, Basics, Running, WatchThreads, start,
+};
 use castd_actors::messages::watch_hub::{Chunk, StreamRequest};
 use castd_actors::mvcc::CheckpointPolicy;
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -29,24 +31,20 @@ const WAIT: MayWait = MayWait::on_this_thread();
 
 const MEMBER: MemberId = MemberId::new(7);
 
-fn config(checkpoint_policy: CheckpointPolicy) -> ActorSystemConfig {
-    ActorSystemConfig {
-        checkpoint_policy,
-        watch_threads: WatchThreads::Own(NonZeroUsize::MIN.saturating_add(1)),
-        ..ActorSystemConfig::for_tests()
-    }
-}
-
 const NO_CHECKPOINTS: CheckpointPolicy =
     CheckpointPolicy { log_bytes: u64::MAX, entries: u64::MAX, save_interval: None };
 const MANY_CHECKPOINTS: CheckpointPolicy =
     CheckpointPolicy { log_bytes: u64::MAX, entries: 20, save_interval: None };
 
 fn start_member(dir: &Path, checkpoint_policy: CheckpointPolicy) -> (ActorSystem, Running) {
-    start_with(dir, &config(checkpoint_policy))
+    start_with(dir, checkpoint_policy, Quota::default())
 }
 
-fn start_with(dir: &Path, config: &ActorSystemConfig) -> (ActorSystem, Running) {
+fn start_with(
+    dir: &Path,
+    checkpoint_policy: CheckpointPolicy,
+    quota: Quota,
+) -> (ActorSystem, Running) {
     let identity = Identity { cluster_id: ClusterId::new(1), member_id: MEMBER };
     let member = MemberInfo { id: MEMBER, name: "m".to_owned(), ..MemberInfo::default() };
     let bootstrap = ClusterState { members: [(MEMBER, member)].into(), ..ClusterState::default() };
@@ -55,7 +53,10 @@ fn start_with(dir: &Path, config: &ActorSystemConfig) -> (ActorSystem, Running) 
     let dir = RealDataDir { disk: RealDisk::default(), wal, snap: dir.join("snap"), values };
     let opened = open(&dir, identity, &InitialState::Bootstrap(bootstrap), false)
         .expect("the directory is usable");
-    let (actors, running, _) = start(opened, config).expect("the actors start");
+    let mut config = ActorSystemConfig::new(&opened, Basics { quota, ..Basics::default() });
+    config.mvcc.checkpoint_policy = checkpoint_policy;
+    config.watch_threads = WatchThreads::Own(NonZeroUsize::MIN.saturating_add(1));
+    let (actors, running, _) = start(opened, &config).expect("the actors start");
     (actors, running)
 }
 
@@ -280,11 +281,8 @@ async fn disarm(actors: &ActorSystem) {
 #[actix::test]
 async fn applied_write_above_quota_raises_alarm_again_after_disarm_but_not_in_replay() {
     let dir = tempfile::tempdir().unwrap();
-    let config = || ActorSystemConfig {
-        quota: Quota { max_bytes: Some(2000), ..Quota::default() },
-        ..config(NO_CHECKPOINTS)
-    };
-    let (actors, running) = start_with(dir.path(), &config());
+    let quota = Quota { max_bytes: Some(2000), ..Quota::default() };
+    let (actors, running) = start_with(dir.path(), NO_CHECKPOINTS, quota);
     actors.read_index().await.expect("the only member leads");
     for _ in 0..2 {
         fill(&actors).await;
@@ -299,7 +297,7 @@ async fn applied_write_above_quota_raises_alarm_again_after_disarm_but_not_in_re
     }
     stop(running);
 
-    let (actors, running) = start_with(dir.path(), &config());
+    let (actors, running) = start_with(dir.path(), NO_CHECKPOINTS, quota);
     for _ in 0..10 {
         actors.read_index().await.expect("the only member leads");
     }

@@ -4,16 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use castd_actors::actor_system::MembershipRules;
-use castd_actors::actor_system::data_dir::RealDataDir;
-use castd_actors::actor_system::{ActorSystemConfig, PeerConfig};
+use castd_actors::actor_system::data_dir::{Opened, RealDataDir};
+use castd_actors::actor_system::{ActorSystemConfig, Basics, Incarnation, MembershipRules};
 use castd_actors::cluster_monitor::MonitorSettings;
-use castd_actors::compactor::{AutoCompaction, ScrubPace};
-use castd_actors::framework::FatalReport;
+use castd_actors::compactor::{AutoCompaction, CompactorSettings, ScrubPace};
+use castd_actors::framework::{FatalReport, Runtime};
+use castd_actors::lease_manager::LeaseSettings;
 use castd_actors::messages::cluster_monitor::Quarantine;
-use castd_actors::mvcc::CheckpointPolicy;
-use castd_actors::peer_transport::{Dialer, EtcdLimits};
+use castd_actors::mvcc::{CheckpointPolicy, MvccSettings};
+use castd_actors::peer_transport::{Dialer, EtcdLimits, PeerSettings};
+use castd_actors::raft_node::RaftSettings;
 use castd_actors::storage_monitor::StorageSettings;
+use castd_actors::watch_hub::HubSettings;
 use castd_common::ETCD_VERSION;
 use castd_storage::disk::RealDisk;
 use castd_storage::mvcc::PIECE_BYTES;
@@ -26,7 +28,6 @@ use crate::data_dir::files::{FileError, failed};
 use crate::resources::descriptors;
 use crate::resources::plan::Plan;
 use crate::resources::planned_memory::PlannedMemory;
-use crate::server::ServerOptions;
 use crate::services::MESSAGE_OVERHEAD_BYTES;
 
 /// A checkpoint starts when this many bytes or entries have been logged since the last checkpoint.
@@ -66,56 +67,96 @@ pub(super) fn directories(config: &Config, disk: &RealDisk, memory: &PlannedMemo
     RealDataDir { disk: disk.clone(), wal: wal_options(config), snap: config.snap_dir(), values }
 }
 
+/// What the start has prepared for the actors, besides their data.
+pub(super) struct Prepared<'a> {
+    pub(super) plan: &'a Plan,
+    pub(super) memory: &'a PlannedMemory,
+    pub(super) registry: &'a Registry,
+    pub(super) dialer: &'a Dialer,
+    pub(super) monitor: MonitorSettings,
+    pub(super) fatal: FatalReport,
+}
+
 pub(super) fn actor_system_config(
     config: &Config,
-    plan: &Plan,
-    memory: &PlannedMemory,
-    registry: &Registry,
-    peers: PeerConfig,
-    monitor: MonitorSettings,
-    fatal: FatalReport,
+    opened: &Opened,
+    prepared: Prepared<'_>,
 ) -> ActorSystemConfig {
+    let Prepared { plan, memory, registry, dialer, monitor, fatal } = prepared;
     let fragment_bytes = config.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES as u64);
     let compaction_batch = usize::try_from(config.compaction_batch_limit).unwrap_or(usize::MAX);
     let pools = memory.monitor.pools();
+    let base = ActorSystemConfig::new(opened, basics(config, memory));
     ActorSystemConfig {
+        raft: RaftSettings {
+            pre_vote: config.pre_vote,
+            campaign_at_once: config.initial_election_tick_advance,
+            snapshot_count: config.snapshot_count.min(TRUNCATION_ENTRIES_MAX),
+            catchup_entries: config.snapshot_catchup_entries,
+            ..base.raft
+        },
+        mvcc: MvccSettings {
+            checkpoint_policy: CHECKPOINT_POLICY,
+            slow_apply: config.warning_apply_duration,
+            hash_compactions: true,
+            ..base.mvcc
+        },
+        leases: LeaseSettings { uses_checkpoints: config.lease_checkpoint, ..base.leases },
+        keep_alives: base.keep_alives,
+        compactor: CompactorSettings {
+            auto_compaction: auto_compaction(config.auto_compaction),
+            pace: ScrubPace { records: compaction_batch, pause: config.compaction_sleep_interval },
+            ..base.compactor
+        },
+        monitor,
+        storage: storage_settings(config),
+        hub: HubSettings {
+            fragment_bytes: usize::try_from(fragment_bytes).unwrap_or(usize::MAX),
+            response_bytes_max: PIECE_BYTES,
+            informs_all: config.watch_progress_for_all,
+            progress_interval: config.watch_progress_notify_interval,
+            ..base.hub
+        },
+        peers: PeerSettings {
+            dialer: dialer.clone(),
+            advertised_urls: config.advertise_peer_urls.iter().map(ToString::to_string).collect(),
+            keepalive_timeout: base.peers.keepalive_timeout.max(config.raft_read_timeout),
+            etcd: EtcdLimits {
+                read_timeout: config.raft_read_timeout,
+                write_timeout: config.raft_write_timeout,
+                requests_max: descriptors::etcd_requests_max(plan.resources.open_files),
+                client_descriptors: Some(pools.clients.clone()),
+            },
+            ..base.peers
+        },
+        token_ttl: config.auth.simple_token_ttl,
+        watch_threads: plan.watch_threads,
+        has_peer_thread: plan.has_peer_thread,
+        pending_writes: pools.pending_writes.clone(),
+        unsent: pools.unsent.clone(),
+        kept_views: pools.compacted_views.clone(),
+        registry: registry.clone(),
+        runtime: Runtime { fatal, ..base.runtime },
+        basics: base.basics,
+    }
+}
+
+fn basics(config: &Config, memory: &PlannedMemory) -> Basics {
+    Basics {
         heartbeat: config.heartbeat(),
         election: config.election_timeout(),
-        pre_vote: config.pre_vote,
-        serves_as_learner: config.serve_as_learner,
-        campaign_at_once: config.initial_election_tick_advance,
-        rules: MembershipRules {
-            strict: config.strict_reconfig_check,
-            max_learners: config.max_learners,
-        },
+        version: ETCD_VERSION,
         quota: Quota {
             max_bytes: config.quota_backend_bytes,
             unused_bytes_max: config.auto_defrag_threshold_bytes,
         },
-        slow_apply: config.warning_apply_duration,
-        snapshot_count: config.snapshot_count.min(TRUNCATION_ENTRIES_MAX),
-        catchup_entries: config.snapshot_catchup_entries,
+        serves_as_learner: config.serve_as_learner,
+        rules: MembershipRules {
+            strict: config.strict_reconfig_check,
+            max_learners: config.max_learners,
+        },
         budgets: memory.budgets.clone(),
-        pending_writes: pools.pending_writes.clone(),
-        unsent: pools.unsent.clone(),
-        kept_views: pools.compacted_views.clone(),
-        checkpoint_policy: CHECKPOINT_POLICY,
-        compaction: auto_compaction(config.auto_compaction),
-        scrub: ScrubPace { records: compaction_batch, pause: config.compaction_sleep_interval },
-        hash_compactions: true,
-        monitor,
-        watch_threads: plan.watch_threads,
-        watch_progress: config.watch_progress_notify_interval,
-        watch_progress_for_all: config.watch_progress_for_all,
-        watch_response_bytes_max: PIECE_BYTES,
-        watch_fragment_bytes: usize::try_from(fragment_bytes).unwrap_or(usize::MAX),
-        peers,
-        lease_checkpoints: config.lease_checkpoint,
-        token_ttl: config.auth.simple_token_ttl,
-        version: ETCD_VERSION.to_owned(),
-        registry: registry.clone(),
-        storage: storage_settings(config),
-        fatal,
+        incarnation: Incarnation::now(),
     }
 }
 
@@ -145,28 +186,6 @@ pub(super) fn monitor_settings(
         quarantine: Quarantine::read(&snap_dir).map_err(failed("read", &snap_dir))?,
         quarantine_dir: Some((disk.clone(), snap_dir)),
     })
-}
-
-/// The settings of the connections to peers.
-pub(super) fn peer_config(
-    config: &Config,
-    dialer: Dialer,
-    plan: &Plan,
-    options: &ServerOptions,
-) -> PeerConfig {
-    let advertised_urls = config.advertise_peer_urls.iter().map(ToString::to_string).collect();
-    let etcd_peer_limits = EtcdLimits {
-        read_timeout: config.raft_read_timeout,
-        write_timeout: config.raft_write_timeout,
-        requests_max: descriptors::etcd_requests_max(plan.resources.open_files),
-        client_descriptors: Some(options.services.memory.pools().clients.clone()),
-    };
-    PeerConfig {
-        dialer,
-        advertised_urls,
-        etcd: etcd_peer_limits,
-        has_own_thread: plan.has_peer_thread,
-    }
 }
 
 fn auto_compaction(mode: config::AutoCompaction) -> AutoCompaction {

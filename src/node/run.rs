@@ -17,7 +17,7 @@ use prometheus::Registry;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::actor_settings::{actor_system_config, directories, monitor_settings, peer_config};
+use super::actor_settings::{Prepared, actor_system_config, directories, monitor_settings};
 use super::fatal::Fatal;
 use super::options::server_options;
 use super::replayed_tokens::Absence;
@@ -170,21 +170,8 @@ async fn run_member(
     let check_hashes = config.initial_corrupt_check && bootstrap.is_none();
 
     register_features(&registry, config.features.iter().copied())?;
-    let peers = peer_config(config, dialer.clone(), &plan, &options);
     let monitor = monitor_settings(config, &disk, needs_migration)?;
     let fatal = Fatal::new(config, owns_process);
-    let mut actors_config = actor_system_config(
-        config,
-        &plan,
-        &memory,
-        &registry,
-        peers,
-        monitor,
-        fatal.panic_report(),
-    );
-    if is_temporary {
-        actors_config.checkpoint_policy.save_interval = None;
-    }
     // While the data is read, this thread's CPU time shows that the start makes progress.
     startup.follow_this_thread();
     let is_restart = bootstrap.is_none() && !needs_migration;
@@ -201,6 +188,18 @@ async fn run_member(
     }
     if is_restart {
         absence.set_log_end(opened.log.last());
+    }
+    let prepared = Prepared {
+        plan: &plan,
+        memory: &memory,
+        registry: &registry,
+        dialer: &dialer,
+        monitor,
+        fatal: fatal.panic_report(),
+    };
+    let mut actors_config = actor_system_config(config, &opened, prepared);
+    if is_temporary {
+        actors_config.mvcc.checkpoint_policy.save_interval = None;
     }
     let mut arbiters =
         held.network.start(c"network", plan.network_threads).map_err(StartError::Thread)?;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use actix_rt::Arbiter;
 use castd::internal::{Endpoint, Listeners, ServerHandle, ServerOptions, ServiceOptions, serve};
 use castd_actors::actor_system::data_dir::{InitialState, RealDataDir, open};
-use castd_actors::actor_system::{self, ActorSystemConfig, Running, WatchThreads};
+use castd_actors::actor_system::{self, ActorSystemConfig, Basics, Running, WatchThreads};
 use castd_storage::cluster::{ClusterState, MemberInfo};
 use castd_storage::disk::RealDisk;
 use castd_storage::wal::{Identity, WalOptions};
@@ -55,16 +55,16 @@ pub async fn start_in_cluster(
     let members = members.into_iter().map(|member| (member.id, member)).collect();
     let bootstrap = ClusterState { members, ..ClusterState::default() };
     let registry = prometheus::Registry::new();
-    let config = ActorSystemConfig {
-        watch_threads: WatchThreads::Own(std::num::NonZeroUsize::MIN.saturating_add(1)),
-        registry: registry.clone(),
-        unsent: services.memory.pools().unsent.clone(),
-        ..ActorSystemConfig::for_tests()
-    };
     let wal = WalOptions { segment_bytes: 8 << 20, ..WalOptions::new(dir.join("wal")) };
     let values = Arc::new(castd_storage::block_file::ValueCache::without_metrics(1 << 20));
     let dir = RealDataDir { disk: RealDisk::default(), wal, snap: dir.join("snap"), values };
     let opened = open(&dir, identity, &InitialState::Bootstrap(bootstrap), false).unwrap();
+    let config = ActorSystemConfig {
+        watch_threads: WatchThreads::Own(std::num::NonZeroUsize::MIN.saturating_add(1)),
+        registry: registry.clone(),
+        unsent: services.memory.pools().unsent.clone(),
+        ..ActorSystemConfig::new(&opened, Basics::default())
+    };
     let (actors, running, _) = actor_system::start(opened, &config).unwrap();
     if actors.view().cluster().members.len() == 1 {
         actors.read_index().await.unwrap();

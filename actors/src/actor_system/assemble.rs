@@ -4,68 +4,42 @@
 //! [`super::start`]). The simulator runs them in a single loop, in an order that the simulation's
 //! random seed determines.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use castd_storage::block_file::BlockFiles;
-use castd_storage::checkpoint::CheckpointStore;
-use castd_storage::cluster::ClusterState;
 use castd_storage::cluster_version::Version;
-use castd_storage::damage::Damage;
-use castd_storage::disk::Disk;
-use castd_storage::log_entry::first_proposal_id;
-use castd_storage::mvcc::{HashKv, LeaseMeta, Store, View};
 use castd_storage::v2::V2Store;
-use castd_storage::wal::{Identity, Wal};
-use castd_storage::{LogIndex, MemberId};
-use prometheus::Registry;
 use tokio::sync::Semaphore;
 
-use super::config::{ActorSystemConfig, PeerConfig};
-use super::handle::Shared;
+use super::config::ActorSystemConfig;
+use super::handle::{PublishedState, Shared};
 use super::leases::KEEP_ALIVES_MAX;
-use super::mailboxes::{MVCC_QUERIES_MAX, Mailboxes, mailboxes};
+use super::mailboxes::{MVCC_QUERIES_MAX, mailboxes};
 use super::promotion_metrics::PromotionMetrics;
 use crate::actor_system::ActorSystem;
 use crate::actor_system::data_dir::Opened;
 use crate::apply_loop::{ApplyCore, ApplyEdges, ApplyLoop};
 use crate::checkpointer::{CheckpointEdges, CheckpointMetrics, Checkpointer};
 use crate::cluster_monitor::{ClusterMonitor, MonitorEdges, MonitorMetrics};
-use crate::compactor::{Compactor, CompactorEdges, CompactorSettings, Schedule};
-use crate::framework::{
-    Clock, Inbox, MailboxRegistry, Published, Publisher, ThreadInbox, ThreadMailbox,
-    request_timeout,
-};
-use crate::lease_manager::{
-    KeepAliveSettings, LeaseEdges, LeaseManager, LeaseMetrics, LeaseSettings,
-};
-use crate::messages::apply_loop::{ApplyMessage, SimpleTokens, TokenUse};
-use crate::messages::checkpointer::CheckpointMessage;
-use crate::messages::cluster_monitor::{MonitorMessage, MonitorStatus};
-use crate::messages::compactor::{CompactorMessage, StoreHashes};
+use crate::compactor::{Compactor, CompactorEdges};
+use crate::framework::{Inbox, MailboxRegistry, Publisher};
+use crate::lease_manager::{LeaseEdges, LeaseManager, LeaseMetrics};
+use crate::messages::apply_loop::SimpleTokens;
+use crate::messages::cluster_monitor::MonitorStatus;
+use crate::messages::compactor::StoreHashes;
 use crate::messages::exit::{ExitReceiver, ExitSender};
-use crate::messages::lease_manager::LeaseMessage;
-use crate::messages::mvcc::{MvccHandle, MvccMessage};
-use crate::messages::peer_transport::{PeerMessage, PeerStatus};
+use crate::messages::mvcc::MvccHandle;
+use crate::messages::peer_transport::PeerMessage;
 use crate::messages::proposer::Proposer;
-use crate::messages::raft_node::{RaftCompletion, RaftInbound, RaftMessage, RaftStatus};
+use crate::messages::raft_node::RaftStatus;
 use crate::messages::storage_monitor::DamageReporter;
-use crate::messages::wal_writer::WalMessage;
 use crate::messages::watch_hub::{HubMessage, WatchHubHandle};
-use crate::mvcc::{Mvcc, MvccEdges, MvccMetrics, MvccSettings, StoreCounters};
-use crate::peer_transport::{
-    PeerEdges, PeerMetrics, PeerParts, PeerSettings, StatusReporter, StoreSnapshots,
-};
-use crate::raft_node::{LogStore, RaftCore, RaftEdges, RaftMetrics, RaftNode, RaftSettings, Ticks};
+use crate::mvcc::{Mvcc, MvccEdges, MvccMetrics};
+use crate::peer_transport::{PeerEdges, PeerMetrics, PeerParts, StatusReporter, StoreSnapshots};
+use crate::raft_node::{RaftCore, RaftEdges, RaftMetrics, RaftNode};
 use crate::storage_monitor::{StorageEdges, StorageMonitor};
 use crate::wal_writer::{WalEdges, WalMetrics, WalWriter};
 use crate::watch_hub::{HubEdges, HubMetrics, HubSettings};
-
-/// A read index request is sent again if it is still unanswered after this time, as in etcd.
-const READ_RETRY: Duration = Duration::from_millis(500);
-/// Keeps the leadership from going round when the stores of all members stall again and again.
-const STORE_HANDOVER_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Why the actors cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -79,28 +53,6 @@ pub enum StartError {
     /// A metric's name is already registered.
     #[error("metrics: {0}")]
     Metrics(#[from] prometheus::Error),
-}
-
-/// The values that are specific to one run of a member's process, and differ after each restart.
-#[derive(Clone, Debug)]
-pub struct Incarnation {
-    /// The time at which the process started, in milliseconds. The ids of proposals and reads are
-    /// derived from this time, so it must be different each time a member starts.
-    pub started_ms: u64,
-    /// Seed of the random election timeouts; different for each member.
-    pub seed: u64,
-    /// The clock of the actors.
-    pub clock: Clock,
-}
-
-impl Incarnation {
-    /// The values for a real process that starts now: the current time, a random seed and the real
-    /// clock.
-    pub fn now() -> Self {
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let started_ms = u64::try_from(since_epoch.as_millis()).unwrap_or(0);
-        Self { started_ms, seed: rand::random(), clock: Clock::real() }
-    }
 }
 
 /// All actors, connected and not running yet.
@@ -131,7 +83,6 @@ pub struct Assembled {
     pub peers: PeerParts,
     /// The arguments for the constructors of WatchHub's shards.
     pub hub: HubParts,
-    pub(super) checkpointer_mailbox: ThreadMailbox<CheckpointMessage>,
 }
 
 impl std::fmt::Debug for Assembled {
@@ -153,50 +104,33 @@ pub struct HubParts {
     pub shards: Vec<(Inbox<HubMessage>, Inbox<HubMessage>)>,
 }
 
-/// RaftNode's three inboxes: for requests, for raft messages from other members, and for reports of
-/// completed work.
-type RaftInboxes = (Inbox<RaftMessage>, Inbox<RaftInbound>, Inbox<RaftCompletion>);
-
-/// Read handles for all state that actors publish. The matching [`Publisher`] goes to the actor
-/// that owns the state.
-struct PublishedState {
-    view: Published<View>,
-    hashes: StoreHashes,
-    raft_status: Published<RaftStatus>,
-    peer_status: Published<PeerStatus>,
-    monitor_status: Published<MonitorStatus>,
-    tokens: Published<SimpleTokens>,
-    v2: Published<V2Store>,
-}
-
 /// Creates and connects all actors. They take ownership of the store and the log in `opened`.
 ///
 /// # Errors
 /// When raft rejects its settings, or a metric's name is already registered.
-pub fn assemble(
-    opened: Opened,
-    config: &ActorSystemConfig,
-    incarnation: &Incarnation,
-) -> Result<Assembled, StartError> {
-    let Opened { identity, mut store, cluster, applied, applied_term, log, .. } = opened;
+pub fn assemble(opened: Opened, config: &ActorSystemConfig) -> Result<Assembled, StartError> {
+    let Opened { identity, mut store, cluster, applied, applied_term, .. } = opened;
+    let member_id = identity.member_id;
+    let registry = &config.registry;
+    let clock = &config.runtime.clock;
+    let budgets = &config.basics.budgets;
+
     let mailbox_registry = MailboxRegistry::default();
-    let (mailboxes, inboxes) = mailboxes(&mailbox_registry, config);
+    let (to, inboxes) = mailboxes(&mailbox_registry, config);
     let (damages, damage_inbox) = DamageReporter::new(&mailbox_registry);
     let (exit, exits) = ExitSender::new();
-
-    let pending = config.pending_writes.clone();
-    let member_id = identity.member_id;
-    let first_id = first_proposal_id(member_id, incarnation.started_ms);
-    let proposer = Proposer::new(mailboxes.raft_requests.clone(), pending, member_id, first_id);
+    let pending_writes = config.pending_writes.clone();
+    let proposer =
+        Proposer::new(to.raft_requests.clone(), pending_writes, member_id, config.raft.run);
+    let mvcc_handle = MvccHandle::new(to.mvcc.clone(), Arc::new(Semaphore::new(MVCC_QUERIES_MAX)));
 
     // Each publisher goes to the actor that owns the state. The other actors get readers.
-    let initial_view = store.view(applied, applied_term, cluster.clone().into());
-    let view = Publisher::new(initial_view);
+    let view = Publisher::new(store.view(applied, applied_term, cluster.clone().into()));
     let compaction_hashes = Publisher::new(Vec::new());
     let raft_status = Publisher::new(RaftStatus::default());
-    let peer_status = StatusReporter::new(mailboxes.raft_inbound.clone());
+    let peer_status = StatusReporter::new(to.raft_inbound.clone());
     let monitor_status = Publisher::new(MonitorStatus::default());
-    let tokens = Publisher::new(SimpleTokens::new(config.token_ttl, incarnation.clock.clone()));
+    let tokens = Publisher::new(SimpleTokens::new(config.token_ttl, clock.clone()));
     let v2 = Publisher::new(V2Store::clone(&cluster.v2.0));
     let published = PublishedState {
         view: view.reader(),
@@ -211,43 +145,161 @@ pub fn assemble(
         tokens: tokens.reader(),
         v2: v2.reader(),
     };
-    let query_permits = Arc::new(Semaphore::new(MVCC_QUERIES_MAX));
-    let mvcc = MvccHandle::new(mailboxes.mvcc.clone(), query_permits);
-    let assembler = Assembler {
-        identity,
-        config,
-        incarnation,
-        mailboxes,
-        published,
-        proposer,
-        mvcc,
-        damages,
-        exit,
-    };
 
-    // Create each actor with its inboxes and its publishers.
-    let wal = assembler.wal_writer(opened.wal, inboxes.wal_writer)?;
+    let edges = RaftEdges {
+        wal: to.wal_writer.clone(),
+        apply: to.apply_loop.clone(),
+        peers: to.peer_transport.clone(),
+        budgets: budgets.clone(),
+        status: raft_status,
+        exit: exit.clone(),
+        metrics: RaftMetrics::new(registry)?,
+    };
+    let raft_node = RaftNode::new(
+        RaftCore::new(config.raft.clone(), opened.log)?,
+        edges,
+        config.basics.heartbeat,
+        inboxes.raft_requests,
+        inboxes.raft_inbound,
+        inboxes.raft_completions,
+    );
+
+    let edges = WalEdges { raft: to.raft_completions.clone(), exit: exit.clone() };
+    let wal = WalWriter::new(opened.wal, edges, inboxes.wal_writer, WalMetrics::new(registry)?);
+
+    let edges = ApplyEdges {
+        mvcc: to.mvcc.clone(),
+        compactor: to.compactor.clone(),
+        raft: to.raft_completions.clone(),
+        peers: to.peer_transport.clone(),
+        tokens,
+        v2,
+        exit: exit.clone(),
+    };
+    let core = ApplyCore::new(cluster.clone());
+    let apply_loop = ApplyLoop::new(member_id, core, edges, inboxes.apply_loop, inboxes.token_uses);
+
+    let edges = MvccEdges {
+        raft: to.raft_completions.clone(),
+        leases: to.lease_manager.clone(),
+        hub: to.hub_events.clone(),
+        compactor: to.compactor.clone(),
+        checkpointer: to.checkpointer.clone(),
+        exit: exit.clone(),
+        damages: damages.clone(),
+        budgets: budgets.clone(),
+    };
     let block_files = opened.checkpoints.block_files();
     store.set_block_files(block_files.clone());
-    let checkpointer = assembler.checkpointer(opened.checkpoints, inboxes.checkpointer)?;
-    let checkpointer_mailbox = assembler.mailboxes.checkpointer.clone();
-    let mvcc_metrics = MvccMetrics::new(&config.registry)?;
-    let store_counters = mvcc_metrics.counters.clone();
-    let mvcc = assembler.mvcc(store, view, log.last(), inboxes.mvcc, mvcc_metrics);
-    let raft_inboxes = (inboxes.raft_requests, inboxes.raft_inbound, inboxes.raft_completions);
-    let raft_node = assembler.raft_node(log, applied, raft_inboxes, raft_status)?;
-    let lease_manager = assembler.lease_manager(opened.leases, inboxes.lease_manager)?;
-    let compactor = assembler.compactor(inboxes.compactor, compaction_hashes);
-    let cluster_monitor = assembler.cluster_monitor(inboxes.cluster_monitor, monitor_status)?;
-    let storage_monitor = assembler.storage_monitor(opened.disk, damage_inbox);
-    let hub = assembler.hub(inboxes.hub)?;
-    let peers = assembler.peers(&cluster, inboxes.peer_transport, block_files, peer_status)?;
-    let apply_loop =
-        assembler.apply_loop(cluster, (inboxes.apply_loop, inboxes.token_uses), tokens, v2);
-    let actors =
-        assembler.actors(mailbox_registry, &peers, opened.wal_client_urls, store_counters)?;
+    let metrics = MvccMetrics::new(registry)?;
+    let store_counters = metrics.counters.clone();
+    let mvcc = Mvcc::new(identity, store, view, edges, config.mvcc, inboxes.mvcc, metrics);
+
+    let edges = CheckpointEdges { mvcc: to.mvcc.clone(), exit: exit.clone() };
+    let metrics = CheckpointMetrics::register(registry)?;
+    let checkpointer = Checkpointer::new(opened.checkpoints, edges, inboxes.checkpointer, metrics);
+
+    let edges = LeaseEdges {
+        proposer: proposer.clone(),
+        raft: published.raft_status.clone(),
+        raft_requests: to.raft_requests.clone(),
+        peers: to.peer_transport.clone(),
+        peer_status: published.peer_status.clone(),
+    };
+    let lease_manager = LeaseManager::new(
+        config.leases,
+        config.keep_alives,
+        opened.leases,
+        clock.now_ms(),
+        edges,
+        inboxes.lease_manager,
+        LeaseMetrics::new(registry)?,
+    );
+
+    let edges = CompactorEdges {
+        proposer: proposer.clone(),
+        mvcc: to.mvcc.clone(),
+        view: published.view.clone(),
+        raft: published.raft_status.clone(),
+        hashes: compaction_hashes,
+        damages: damages.clone(),
+    };
+    let compactor = Compactor::new(config.compactor, clock.now_ms(), edges, inboxes.compactor);
+
+    let edges = MonitorEdges {
+        member_id,
+        own_version: Version::parse(config.basics.version),
+        proposer: proposer.clone(),
+        raft_requests: to.raft_requests.clone(),
+        transport: to.peer_transport.clone(),
+        hashes: published.hashes.clone(),
+        raft: published.raft_status.clone(),
+        peers: published.peer_status.clone(),
+        status: monitor_status,
+        exit: exit.clone(),
+    };
+    let cluster_monitor = ClusterMonitor::new(
+        config.monitor.clone(),
+        edges,
+        clock.clone(),
+        inboxes.cluster_monitor,
+        MonitorMetrics::new(registry)?,
+    );
+
+    let edges = StorageEdges {
+        disk: opened.disk,
+        raft_requests: to.raft_requests.clone(),
+        raft: published.raft_status.clone(),
+        view: published.view.clone(),
+        budgets: budgets.clone(),
+        exit: exit.clone(),
+    };
+    let storage_monitor = StorageMonitor::new(config.storage.clone(), edges, damage_inbox);
+
+    let edges = HubEdges {
+        view: published.view.clone(),
+        damages: damages.clone(),
+        unsent: config.unsent.clone(),
+        kept_views: config.kept_views.clone(),
+        budgets: budgets.clone(),
+    };
+    let metrics = HubMetrics::new(registry)?;
+    let hub = HubParts { settings: config.hub, edges, metrics, shards: inboxes.hub };
+
+    let known_callers = Publisher::new(BTreeSet::new());
+    let metrics = PeerMetrics::new(registry, known_callers.reader())?;
+    let edges = PeerEdges {
+        raft: to.raft_inbound.clone(),
+        status: peer_status,
+        known_callers,
+        exit,
+        view: published.view.clone(),
+        snapshots: Arc::new(StoreSnapshots { mvcc: mvcc_handle.clone(), damages: damages.clone() }),
+    };
+    let settings = config.peers.clone();
+    let peers = PeerParts { settings, edges, messages: inboxes.peer_transport, metrics };
+    let sent = to.peer_transport.try_send(PeerMessage::Members(Arc::new(cluster)));
+    assert!(sent.is_ok(), "a new mailbox has room");
+
+    let watch_hub = WatchHubHandle::new(to.hub_requests.clone());
+    let shared = Shared {
+        identity,
+        basics: config.basics.clone(),
+        lease_ttl_min_s: config.leases.ttl_min_s,
+        to,
+        published,
+        mvcc: mvcc_handle,
+        damages,
+        settle_permit: Arc::new(Semaphore::new(1)),
+        keep_alive_permits: Arc::new(Semaphore::new(KEEP_ALIVES_MAX)),
+        mailbox_registry,
+        block_files,
+        wal_client_urls: opened.wal_client_urls,
+        promotion_metrics: PromotionMetrics::new(registry)?,
+        store_counters,
+    };
     Ok(Assembled {
-        actors,
+        actors: ActorSystem { shared: Arc::new(shared), proposer, watch_hub, peer_service: None },
         raft_node,
         apply_loop,
         lease_manager,
@@ -260,385 +312,5 @@ pub fn assemble(
         checkpointer,
         peers,
         hub,
-        checkpointer_mailbox,
     })
-}
-
-/// Holds the mailboxes and the published state that the actors share, and creates each actor.
-struct Assembler<'a> {
-    identity: Identity,
-    config: &'a ActorSystemConfig,
-    incarnation: &'a Incarnation,
-    mailboxes: Mailboxes,
-    published: PublishedState,
-    proposer: Proposer,
-    mvcc: MvccHandle,
-    damages: DamageReporter,
-    exit: ExitSender,
-}
-
-impl Assembler<'_> {
-    fn metrics_registry(&self) -> &Registry {
-        &self.config.registry
-    }
-
-    fn wal_writer(
-        &self,
-        wal: Wal,
-        inbox: ThreadInbox<WalMessage>,
-    ) -> Result<WalWriter, StartError> {
-        let edges =
-            WalEdges { raft: self.mailboxes.raft_completions.clone(), exit: self.exit.clone() };
-        Ok(WalWriter::new(wal, edges, inbox, WalMetrics::new(self.metrics_registry())?))
-    }
-
-    fn checkpointer(
-        &self,
-        checkpoints: Box<dyn CheckpointStore>,
-        inbox: ThreadInbox<CheckpointMessage>,
-    ) -> Result<Checkpointer, StartError> {
-        let edges = CheckpointEdges { mvcc: self.mailboxes.mvcc.clone(), exit: self.exit.clone() };
-        let metrics = CheckpointMetrics::register(self.metrics_registry())?;
-        Ok(Checkpointer::new(checkpoints, edges, inbox, metrics))
-    }
-
-    /// Creates the Mvcc actor. `replay_end` is the last index in the raft log at startup.
-    fn mvcc(
-        &self,
-        store: Store,
-        view: Publisher<View>,
-        replay_end: LogIndex,
-        inbox: ThreadInbox<MvccMessage>,
-        metrics: MvccMetrics,
-    ) -> Mvcc {
-        let edges = MvccEdges {
-            raft: self.mailboxes.raft_completions.clone(),
-            leases: self.mailboxes.lease_manager.clone(),
-            hub: self.mailboxes.hub_events.clone(),
-            compactor: self.mailboxes.compactor.clone(),
-            checkpointer: self.mailboxes.checkpointer.clone(),
-            exit: self.exit.clone(),
-            damages: self.damages.clone(),
-            budgets: self.config.budgets.clone(),
-        };
-        let settings = MvccSettings {
-            checkpoint_policy: self.config.checkpoint_policy,
-            slow_apply: self.config.slow_apply,
-            quota: self.config.quota,
-            hash_compactions: self.config.hash_compactions,
-            replay_end,
-        };
-        Mvcc::new(self.identity, store, view, edges, settings, inbox, metrics)
-    }
-
-    fn raft_node(
-        &self,
-        log: LogStore,
-        applied: LogIndex,
-        (requests, inbound, completions): RaftInboxes,
-        status: Publisher<RaftStatus>,
-    ) -> Result<RaftNode, StartError> {
-        let settings =
-            raft_settings(self.config, self.incarnation, self.identity.member_id, applied);
-        let edges = RaftEdges {
-            wal: self.mailboxes.wal_writer.clone(),
-            apply: self.mailboxes.apply_loop.clone(),
-            peers: self.mailboxes.peer_transport.clone(),
-            budgets: self.config.budgets.clone(),
-            status,
-            exit: self.exit.clone(),
-            metrics: RaftMetrics::new(self.metrics_registry())?,
-        };
-        let core = RaftCore::new(settings, log)?;
-        Ok(RaftNode::new(core, edges, self.config.heartbeat, requests, inbound, completions))
-    }
-
-    fn apply_loop(
-        &self,
-        cluster: ClusterState,
-        (messages, token_uses): (Inbox<ApplyMessage>, Inbox<TokenUse>),
-        tokens: Publisher<SimpleTokens>,
-        v2: Publisher<V2Store>,
-    ) -> ApplyLoop {
-        let edges = ApplyEdges {
-            mvcc: self.mailboxes.mvcc.clone(),
-            compactor: self.mailboxes.compactor.clone(),
-            raft: self.mailboxes.raft_completions.clone(),
-            peers: self.mailboxes.peer_transport.clone(),
-            tokens,
-            v2,
-            exit: self.exit.clone(),
-        };
-        ApplyLoop::new(
-            self.identity.member_id,
-            ApplyCore::new(cluster),
-            edges,
-            messages,
-            token_uses,
-        )
-    }
-
-    fn lease_manager(
-        &self,
-        leases: Vec<LeaseMeta>,
-        messages: Inbox<LeaseMessage>,
-    ) -> Result<LeaseManager, StartError> {
-        let edges = LeaseEdges {
-            proposer: self.proposer.clone(),
-            raft: self.published.raft_status.clone(),
-            raft_requests: self.mailboxes.raft_requests.clone(),
-            peers: self.mailboxes.peer_transport.clone(),
-            peer_status: self.published.peer_status.clone(),
-        };
-        let clock = &self.incarnation.clock;
-        let (lease_settings, keep_alive_settings) = lease_settings(self.config);
-        Ok(LeaseManager::new(
-            lease_settings,
-            keep_alive_settings,
-            leases,
-            clock.now_ms(),
-            edges,
-            messages,
-            LeaseMetrics::new(self.metrics_registry())?,
-        ))
-    }
-
-    fn compactor(
-        &self,
-        messages: Inbox<CompactorMessage>,
-        hashes: Publisher<Vec<HashKv>>,
-    ) -> Compactor {
-        let edges = CompactorEdges {
-            proposer: self.proposer.clone(),
-            mvcc: self.mailboxes.mvcc.clone(),
-            view: self.published.view.clone(),
-            raft: self.published.raft_status.clone(),
-            hashes,
-            damages: self.damages.clone(),
-        };
-        let clock = &self.incarnation.clock;
-        let settings = CompactorSettings {
-            pace: self.config.scrub,
-            serves_as_learner: self.config.serves_as_learner,
-            quota: self.config.quota,
-            member_id: self.identity.member_id,
-        };
-        let schedule = Schedule::new(self.config.compaction, clock.now_ms());
-        Compactor::new(schedule, settings, edges, messages)
-    }
-
-    fn cluster_monitor(
-        &self,
-        messages: Inbox<MonitorMessage>,
-        status: Publisher<MonitorStatus>,
-    ) -> Result<ClusterMonitor, StartError> {
-        let edges = MonitorEdges {
-            member_id: self.identity.member_id,
-            own_version: Version::parse(&self.config.version),
-            proposer: self.proposer.clone(),
-            raft_requests: self.mailboxes.raft_requests.clone(),
-            transport: self.mailboxes.peer_transport.clone(),
-            hashes: self.published.hashes.clone(),
-            raft: self.published.raft_status.clone(),
-            peers: self.published.peer_status.clone(),
-            status,
-            exit: self.exit.clone(),
-        };
-        let settings = self.config.monitor.clone();
-        let clock = self.incarnation.clock.clone();
-        let metrics = MonitorMetrics::new(self.metrics_registry())?;
-        Ok(ClusterMonitor::new(settings, edges, clock, messages, metrics))
-    }
-
-    fn storage_monitor(&self, disk: Arc<dyn Disk>, damages: Inbox<Damage>) -> StorageMonitor {
-        let edges = StorageEdges {
-            disk,
-            raft_requests: self.mailboxes.raft_requests.clone(),
-            raft: self.published.raft_status.clone(),
-            view: self.published.view.clone(),
-            budgets: self.config.budgets.clone(),
-            exit: self.exit.clone(),
-        };
-        StorageMonitor::new(self.config.storage.clone(), edges, damages)
-    }
-
-    /// Prepares the arguments for WatchHub's shards. `shards` has the two inboxes of each shard.
-    fn hub(
-        &self,
-        shards: Vec<(Inbox<HubMessage>, Inbox<HubMessage>)>,
-    ) -> Result<HubParts, StartError> {
-        let Identity { cluster_id, member_id } = self.identity;
-        let settings = HubSettings {
-            response_bytes_max: self.config.watch_response_bytes_max,
-            log_bytes: self.config.budgets.get().watch_log_bytes as usize,
-            informs_all: self.config.watch_progress_for_all,
-            ..HubSettings::new(cluster_id, member_id, self.config.watch_fragment_bytes)
-        };
-        let edges = HubEdges {
-            view: self.published.view.clone(),
-            damages: self.damages.clone(),
-            unsent: self.config.unsent.clone(),
-            kept_views: self.config.kept_views.clone(),
-            budgets: self.config.budgets.clone(),
-        };
-        let metrics = HubMetrics::new(self.metrics_registry())?;
-        Ok(HubParts { settings, edges, metrics, shards })
-    }
-
-    /// Prepares PeerTransport's arguments, and queues the list of members as its first message.
-    fn peers(
-        &self,
-        cluster: &ClusterState,
-        messages: Inbox<PeerMessage>,
-        block_files: Option<Arc<BlockFiles>>,
-        status: StatusReporter,
-    ) -> Result<PeerParts, StartError> {
-        let ActorSystemConfig { version, heartbeat, election, .. } = self.config;
-        let mut settings = PeerSettings::new(self.identity, version, *heartbeat, *election);
-        settings.block_files = block_files;
-        let PeerConfig { dialer, advertised_urls, etcd, .. } = self.config.peers.clone();
-        settings.dialer = dialer;
-        settings.advertised_urls = advertised_urls;
-        settings.etcd = etcd;
-        settings.budgets = self.config.budgets.clone();
-        settings.keepalive_timeout = settings.keepalive_timeout.max(settings.etcd.read_timeout);
-        settings.max_learners = self.config.rules.max_learners;
-        // When castd bootstraps a cluster, the initial state has the applied index 1. If this
-        // member's log begins there, PeerTransport must refuse initial members that run etcd,
-        // because etcd bootstraps a different log.
-        let starts_at_bootstrap = self.published.view.get().applied_index() == LogIndex::new(1);
-        settings.has_founding_log = starts_at_bootstrap && cluster.members.len() > 1;
-
-        let members = PeerMessage::Members(Arc::new(cluster.clone()));
-        let sent = self.mailboxes.peer_transport.try_send(members);
-        assert!(sent.is_ok(), "a new mailbox has room");
-
-        // The peers whose requests get a metric label of their own.
-        let known_callers = Publisher::new(BTreeSet::new());
-        let metrics = PeerMetrics::new(self.metrics_registry(), known_callers.reader())?;
-        Ok(PeerParts {
-            settings,
-            edges: PeerEdges {
-                raft: self.mailboxes.raft_inbound.clone(),
-                status,
-                known_callers,
-                exit: self.exit.clone(),
-                view: self.published.view.clone(),
-                snapshots: Arc::new(StoreSnapshots {
-                    mvcc: self.mvcc.clone(),
-                    damages: self.damages.clone(),
-                }),
-            },
-            messages,
-            metrics,
-        })
-    }
-
-    /// Creates the handle through which the network services use the actors.
-    fn actors(
-        self,
-        mailbox_registry: MailboxRegistry,
-        peers: &PeerParts,
-        wal_client_urls: BTreeMap<MemberId, Vec<String>>,
-        store_counters: StoreCounters,
-    ) -> Result<ActorSystem, StartError> {
-        let promotion_metrics = PromotionMetrics::new(self.metrics_registry())?;
-        let shared = Shared {
-            budgets: self.config.budgets.clone(),
-            identity: self.identity,
-            raft_requests: self.mailboxes.raft_requests,
-            mvcc: self.mvcc,
-            wal: self.mailboxes.wal_writer,
-            damages: self.damages,
-            settle_permit: Arc::new(Semaphore::new(1)),
-            lease_manager: self.mailboxes.lease_manager,
-            compactor: self.mailboxes.compactor,
-            peer_transport: self.mailboxes.peer_transport,
-            view: self.published.view,
-            hashes: self.published.hashes,
-            raft_status: self.published.raft_status,
-            peer_status: self.published.peer_status,
-            v2: self.published.v2,
-            mailbox_registry,
-            block_files: peers.settings.block_files.clone(),
-            rules: self.config.rules,
-            serves_as_learner: self.config.serves_as_learner,
-            quota: self.config.quota,
-            wal_client_urls,
-            promotion_metrics,
-            store_counters,
-            tokens: self.published.tokens,
-            apply_loop: self.mailboxes.apply_loop,
-            token_uses: self.mailboxes.token_uses,
-            cluster_monitor: self.mailboxes.cluster_monitor,
-            monitor_status: self.published.monitor_status,
-            keep_alive_permits: Arc::new(Semaphore::new(KEEP_ALIVES_MAX)),
-            lease_ttl_min_s: lease_ttl_min_s(self.config.election),
-            request_timeout: request_timeout(self.config.election),
-        };
-        Ok(ActorSystem {
-            shared: Arc::new(shared),
-            proposer: self.proposer,
-            watch_hub: WatchHubHandle::new(self.mailboxes.hub_requests),
-            peer_service: None,
-        })
-    }
-}
-
-fn lease_settings(config: &ActorSystemConfig) -> (LeaseSettings, KeepAliveSettings) {
-    let election = config.election;
-    let to_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let election_ms = to_ms(election);
-    let leases = LeaseSettings {
-        promotion_grace_ms: election_ms,
-        ttl_min_s: lease_ttl_min_s(election),
-        uses_checkpoints: config.lease_checkpoints,
-        ..LeaseSettings::default()
-    };
-    let keep_alives = KeepAliveSettings {
-        timeout_ms: to_ms(request_timeout(election)),
-        // Must stay well below `promotion_grace_ms`.
-        confirmation_valid_ms: election_ms / 2,
-        ..KeepAliveSettings::default()
-    };
-    (leases, keep_alives)
-}
-
-fn raft_settings(
-    config: &ActorSystemConfig,
-    incarnation: &Incarnation,
-    member_id: MemberId,
-    applied: LogIndex,
-) -> RaftSettings {
-    // One raft tick lasts one heartbeat interval.
-    let to_ticks = |time: Duration| {
-        let tick_ns = config.heartbeat.as_nanos().max(1);
-        let ticks = time.as_nanos() / tick_ns;
-        Ticks::new(u64::try_from(ticks).unwrap_or(u64::MAX))
-    };
-    RaftSettings {
-        member_id,
-        election_ticks: to_ticks(config.election),
-        request_timeout_ticks: to_ticks(request_timeout(config.election)),
-        store_handover_ticks: to_ticks(STORE_HANDOVER_INTERVAL),
-        budgets: config.budgets.get().raft,
-        read_retry_ticks: to_ticks(READ_RETRY).max(Ticks::new(1)),
-        seed: incarnation.seed,
-        pre_vote: config.pre_vote,
-        serves_as_learner: config.serves_as_learner,
-        campaign_at_once: config.campaign_at_once,
-        snapshot_count: config.snapshot_count,
-        catchup_entries: config.catchup_entries,
-        applied,
-        // `run` only has to differ after each restart, as the first proposal id does.
-        run: first_proposal_id(member_id, incarnation.started_ms),
-    }
-}
-
-/// The shortest TTL of a lease, as in etcd: 1.5 election timeouts, rounded up to whole seconds. A
-/// lease thus outlives the election of a new leader.
-fn lease_ttl_min_s(election: Duration) -> i64 {
-    let ttl_ms = (election.as_millis() * 3).div_ceil(2);
-    let ttl_s = ttl_ms.div_ceil(1000);
-    i64::try_from(ttl_s).unwrap_or(i64::MAX)
 }

@@ -52,7 +52,7 @@ impl ActorSystem {
             .settle(|settled| self.shared.mvcc.try_send(MvccMessage::Settle { settled }))
             .await?;
         self.settle(|settled| {
-            Ok(self.shared.wal.try_send(WalMessage::Settle { index, settled })?)
+            Ok(self.shared.to.wal_writer.try_send(WalMessage::Settle { index, settled })?)
         })
         .await?;
         if step.has_lacked_room { Err(Error::NoRoomToDefragment) } else { Ok(()) }

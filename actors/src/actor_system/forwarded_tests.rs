@@ -1,5 +1,7 @@
 //! Tests that RaftNode admits only such forwarded proposals as ApplyLoop can apply.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{PutRequest, RequestHeader};
@@ -12,10 +14,11 @@ use raft::eraftpb::{ConfChange, ConfState, Entry, EntryType, HardState, Message,
 
 use crate::apply_loop::ApplyCore;
 use crate::messages::apply_loop::Committed;
+use crate::messages::budgets::RaftBudgets;
 use crate::messages::raft_node::{RaftCompletion, RaftInbound};
-use crate::raft_node::tests::{ME, settings};
-use crate::raft_node::{Effects, LogStore, RaftCore};
+use crate::raft_node::{Effects, LogStore, RaftCore, RaftSettings};
 
+const ME: u64 = 7;
 const PEER: u64 = 8;
 
 /// Creates the leader of a cluster in which it is the only voter, and `PEER` is a learner.
@@ -24,7 +27,10 @@ fn leader() -> (RaftCore<()>, ApplyCore) {
     let log = LogStore::new(EntryId::default(), HardState::default(), conf, Vec::new());
     let member = MemberInfo { id: MemberId::new(ME), ..MemberInfo::default() };
     let cluster = ClusterState { members: [(member.id, member)].into(), ..ClusterState::default() };
-    (RaftCore::new(settings(0), log).unwrap(), ApplyCore::new(cluster))
+    let tick = Duration::from_millis(100);
+    let settings =
+        RaftSettings::new(MemberId::new(ME), tick, 10 * tick, RaftBudgets::with_backlog(1 << 20));
+    (RaftCore::new(settings, log).unwrap(), ApplyCore::new(cluster))
 }
 
 fn put_entry(key: Bytes) -> Entry {

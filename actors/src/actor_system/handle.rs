@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use castd_proto::etcdserverpb::internal_raft_request::Op;
 use castd_proto::etcdserverpb::{
@@ -23,26 +22,23 @@ use castd_storage::{Error, LogIndex, MemberId, Term};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::service::Routes;
 
+use super::config::Basics;
 use super::leases::LeaseHandle;
-use super::membership::{MembershipRules, RaftHandle};
+use super::mailboxes::Mailboxes;
+use super::membership::RaftHandle;
 use super::promotion_metrics::PromotionMetrics;
 use super::proposal_check::ProposalCheck;
 use super::request_batcher::RequestBatcher;
-use crate::framework::{
-    Mailbox, MailboxRegistry, MailboxStats, Published, SendError, ThreadMailbox,
-};
-use crate::messages::apply_loop::{ApplyMessage, SimpleTokens, TokenUse};
-use crate::messages::budgets::Budgets;
-use crate::messages::cluster_monitor::{MonitorMessage, MonitorStatus};
+use crate::framework::{MailboxRegistry, MailboxStats, Published, SendError};
+use crate::messages::apply_loop::{ApplyMessage, SimpleTokens};
+use crate::messages::cluster_monitor::MonitorStatus;
 use crate::messages::compactor::{CompactorMessage, StoreHashes};
-use crate::messages::lease_manager::LeaseMessage;
 use crate::messages::mvcc::MvccHandle;
-use crate::messages::peer_transport::{PeerMessage, PeerStatus};
+use crate::messages::peer_transport::PeerStatus;
 use crate::messages::proposer::Proposer;
-use crate::messages::raft_node::{RaftMessage, RaftStatus};
+use crate::messages::raft_node::RaftStatus;
 use crate::messages::reply::{CommitNotice, Withdrawal};
 use crate::messages::storage_monitor::DamageReporter;
-use crate::messages::wal_writer::WalMessage;
 use crate::messages::watch_hub::{Chunk, LaggingWatchers, WatchHubHandle, WatchStreamHandle};
 use crate::mvcc::StoreCounters;
 use crate::peer_transport::{PeerService, PeerSettings};
@@ -63,39 +59,34 @@ pub struct ActorSystem {
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) identity: Identity,
-    pub(super) raft_requests: Mailbox<RaftMessage>,
+    pub(super) basics: Basics,
+    pub(super) lease_ttl_min_s: i64,
+    pub(super) to: Mailboxes,
+    pub(super) published: PublishedState,
     pub(super) mvcc: MvccHandle,
-    pub(super) wal: ThreadMailbox<WalMessage>,
     pub(super) damages: DamageReporter,
     /// Has one permit, so that only one `Settle` message waits for Mvcc or WalWriter.
     pub(super) settle_permit: Arc<Semaphore>,
-    pub(super) lease_manager: Mailbox<LeaseMessage>,
     /// Limits the number of keep-alive requests that wait in LeaseManager.
     pub(super) keep_alive_permits: Arc<Semaphore>,
-    pub(super) compactor: Mailbox<CompactorMessage>,
-    pub(super) peer_transport: Mailbox<PeerMessage>,
-    pub(super) view: Published<View>,
-    pub(super) hashes: StoreHashes,
-    pub(super) raft_status: Published<RaftStatus>,
-    pub(super) peer_status: Published<PeerStatus>,
-    pub(super) v2: Published<V2Store>,
     pub(super) mailbox_registry: MailboxRegistry,
     pub(super) block_files: Option<Arc<BlockFiles>>,
-    pub(super) rules: MembershipRules,
-    pub(super) budgets: Published<Budgets>,
-    pub(super) serves_as_learner: bool,
-    pub(super) quota: Quota,
     /// Client URLs by member id, read at startup from log entries that may not be committed.
     pub(super) wal_client_urls: BTreeMap<MemberId, Vec<String>>,
     pub(super) promotion_metrics: PromotionMetrics,
     pub(super) store_counters: StoreCounters,
-    pub(super) tokens: Published<SimpleTokens>,
-    pub(super) apply_loop: Mailbox<ApplyMessage>,
-    pub(super) token_uses: Mailbox<TokenUse>,
-    pub(super) cluster_monitor: Mailbox<MonitorMessage>,
+}
+
+/// Readers of all state that actors publish.
+#[derive(Debug)]
+pub(super) struct PublishedState {
+    pub(super) view: Published<View>,
+    pub(super) hashes: StoreHashes,
+    pub(super) raft_status: Published<RaftStatus>,
+    pub(super) peer_status: Published<PeerStatus>,
     pub(super) monitor_status: Published<MonitorStatus>,
-    pub(super) lease_ttl_min_s: i64,
-    pub(super) request_timeout: Duration,
+    pub(super) tokens: Published<SimpleTokens>,
+    pub(super) v2: Published<V2Store>,
 }
 
 impl ActorSystem {
@@ -106,65 +97,37 @@ impl ActorSystem {
 
     /// The newest applied state.
     pub fn view(&self) -> Arc<View> {
-        self.shared.view.get()
+        self.shared.published.view.get()
     }
 
     /// Subscribes to the store of etcd's v2 API. The receiver gives the current store, and can wait
     /// for changes.
     pub fn v2_store(&self) -> watch::Receiver<Arc<V2Store>> {
-        self.shared.v2.subscribe()
+        self.shared.published.v2.subscribe()
     }
 
     /// The newest status of raft.
     pub fn raft_status(&self) -> Arc<RaftStatus> {
-        self.shared.raft_status.get()
+        self.shared.published.raft_status.get()
     }
 
     /// The API for membership changes and leadership transfers.
     pub fn raft(&self) -> RaftHandle<'_> {
-        RaftHandle {
-            member_id: self.shared.identity.member_id,
-            request_timeout: self.shared.request_timeout,
-            rules: self.shared.rules,
-            proposer: &self.proposer,
-            view: &self.shared.view,
-            raft_status: &self.shared.raft_status,
-            peer_status: &self.shared.peer_status,
-            peer_transport: &self.shared.peer_transport,
-            raft_requests: &self.shared.raft_requests,
-            promotion_metrics: &self.shared.promotion_metrics,
-        }
+        RaftHandle { shared: &self.shared, proposer: &self.proposer }
     }
 
     /// The API for lease requests that need no log entry.
     pub fn lease_manager(&self) -> LeaseHandle<'_> {
-        LeaseHandle {
-            member_id: self.shared.identity.member_id,
-            request_timeout: self.shared.request_timeout,
-            proposer: &self.proposer,
-            mvcc: &self.shared.mvcc,
-            view: &self.shared.view,
-            raft_status: &self.shared.raft_status,
-            peer_status: &self.shared.peer_status,
-            peer_transport: &self.shared.peer_transport,
-            lease_manager: &self.shared.lease_manager,
-            keep_alive_permits: &self.shared.keep_alive_permits,
-        }
+        LeaseHandle { shared: &self.shared, proposer: &self.proposer }
     }
 
     fn proposal_check(&self) -> ProposalCheck<'_> {
-        ProposalCheck {
-            member_id: self.shared.identity.member_id,
-            proposer: &self.proposer,
-            mvcc: &self.shared.mvcc,
-            view: &self.shared.view,
-            peer_status: &self.shared.peer_status,
-        }
+        ProposalCheck { shared: &self.shared, proposer: &self.proposer }
     }
 
     /// The current status of the connections to other members.
     pub fn peers(&self) -> Arc<PeerStatus> {
-        self.shared.peer_status.get()
+        self.shared.published.peer_status.get()
     }
 
     /// Lists the members, as of the last applied entry. Missing client URLs are filled in from the
@@ -208,19 +171,19 @@ impl ActorSystem {
 
     /// Whether this member is a learner.
     pub fn is_learner(&self) -> bool {
-        let view = self.shared.view.get();
+        let view = self.shared.published.view.get();
         let own = view.cluster().members.get(&self.shared.identity.member_id);
         own.is_some_and(|member| member.is_learner)
     }
 
     /// Whether this member is a read replica: a learner that serves all client requests.
     pub fn is_replica(&self) -> bool {
-        self.shared.serves_as_learner && self.is_learner()
+        self.shared.basics.serves_as_learner && self.is_learner()
     }
 
     /// Whether this member is a learner that refuses most requests, as in etcd.
     pub fn refuses_as_learner(&self) -> bool {
-        !self.shared.serves_as_learner && self.is_learner()
+        !self.shared.basics.serves_as_learner && self.is_learner()
     }
 
     /// The size of the value cache, which holds copies of values that are saved on disk.
@@ -258,19 +221,19 @@ impl ActorSystem {
 
     /// The simple tokens that are valid on this member.
     pub fn tokens(&self) -> Arc<SimpleTokens> {
-        self.shared.tokens.get()
+        self.shared.published.tokens.get()
     }
 
     /// The user to whom a simple token belongs, if the token is valid. Restarts the token's TTL.
     pub async fn use_token(&self, token: &str) -> Option<Arc<str>> {
-        let (username, report) = self.shared.tokens.get().check(token)?;
+        let (username, report) = self.shared.published.tokens.get().check(token)?;
         // If ApplyLoop's mailbox is full, wait for room. Dropping the report of this use would let
         // the token expire early.
         if let Some(report) = report
-            && let Err(SendError::Full(report)) = self.shared.token_uses.try_send(report)
+            && let Err(SendError::Full(report)) = self.shared.to.token_uses.try_send(report)
         {
             // Fails only when the member stops.
-            let _ = Box::pin(self.shared.token_uses.send(report)).await;
+            let _ = Box::pin(self.shared.to.token_uses.send(report)).await;
         }
         Some(username)
     }
@@ -279,7 +242,7 @@ impl ActorSystem {
     /// this member.
     pub async fn revoke_tokens_up_to(&self, index: LogIndex) {
         // Fails only when the member stops.
-        let _ = self.shared.apply_loop.ask(|done| ApplyMessage::RevokeTokens(index, done)).await;
+        let _ = self.shared.to.apply_loop.ask(|done| ApplyMessage::RevokeTokens(index, done)).await;
     }
 
     /// Replicates and applies a write, if the caller is permitted to make it.
@@ -303,7 +266,7 @@ impl ActorSystem {
         op: Op,
         committed: Option<CommitNotice>,
     ) -> Result<Applied, Error> {
-        if self.shared.raft_status.get().is_apply_overloaded() {
+        if self.shared.published.raft_status.get().is_apply_overloaded() {
             return Err(Error::TooManyRequests);
         }
         // Refuse an operation that an etcd peer would apply differently than castd. Puts are not
@@ -348,12 +311,12 @@ impl ActorSystem {
 
     /// This member's space quota.
     pub fn quota(&self) -> Quota {
-        self.shared.quota
+        self.shared.basics.quota
     }
 
     /// Whether the space quota has room for a request that adds `cost_bytes` to the store.
     pub fn has_room(&self, cost_bytes: u64) -> bool {
-        self.shared.quota.admits(self.view().db_sizes(), cost_bytes)
+        self.shared.basics.quota.admits(self.view().db_sizes(), cost_bytes)
     }
 
     /// Raises the NOSPACE alarm for this member, because a request that costs `cost_bytes` exceeds
@@ -367,7 +330,7 @@ impl ActorSystem {
         let quota_exceeded = |raised| CompactorMessage::QuotaExceeded { cost_bytes, raised };
         // Compactor signals that it is done by dropping `raised`, so the result is always an error.
         // If Compactor's mailbox is full, this returns without waiting.
-        let _ = self.shared.compactor.try_ask(quota_exceeded).await;
+        let _ = self.shared.to.compactor.try_ask(quota_exceeded).await;
     }
 
     /// Creates a handle for one network thread, and the [`RequestBatcher`] through which that
@@ -377,7 +340,7 @@ impl ActorSystem {
         let (batcher, replies, reads) = RequestBatcher::new(
             thread,
             &self.shared.mailbox_registry,
-            self.shared.raft_requests.clone(),
+            self.shared.to.raft_requests.clone(),
         );
         let proposer = self.proposer.clone().with_reply_sender(replies).with_batched_reads(reads);
         (Self { proposer, ..self.clone() }, batcher)
@@ -401,8 +364,8 @@ impl ActorSystem {
     /// Waits until this member has no leader, or no connection to the leader. In both cases, writes
     /// cannot make progress.
     pub async fn wait_until_leaderless(&self) {
-        let mut raft = self.shared.raft_status.subscribe();
-        let mut peers = self.shared.peer_status.subscribe();
+        let mut raft = self.shared.published.raft_status.subscribe();
+        let mut peers = self.shared.published.peer_status.subscribe();
         loop {
             let status = self.raft_status();
             let can_reach_leader =

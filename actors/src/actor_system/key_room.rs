@@ -30,8 +30,10 @@ impl ActorSystem {
     pub fn key_room(&self, view: &View) -> KeyRoom {
         let memory = view.key_memory();
         let own_id = self.identity().member_id;
-        let own =
-            KeyRoom { bytes: self.shared.budgets.get().keys.room_bytes(memory), member_id: own_id };
+        let own = KeyRoom {
+            bytes: self.shared.basics.budgets.get().keys.room_bytes(memory),
+            member_id: own_id,
+        };
         let peers = self.peers();
         let is_replica = self.is_replica();
         let mut voters = 0;

@@ -6,18 +6,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use castd_proto::castdpb::{answer, question};
 use castd_storage::auth::Access;
-use castd_storage::mvcc::View;
 use castd_storage::{Error, MemberId};
 use futures_util::FutureExt;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::framework::{Mailbox, Published};
+use super::handle::Shared;
 use crate::messages::lease_manager::{LEASES_PER_PAGE, LeaseDeadline, LeaseMessage};
-use crate::messages::mvcc::{MvccHandle, MvccMessage};
-use crate::messages::peer_transport::{PeerMessage, PeerStatus, ask_peer};
+use crate::messages::mvcc::MvccMessage;
+use crate::messages::peer_transport::ask_peer;
 use crate::messages::proposer::Proposer;
-use crate::messages::raft_node::RaftStatus;
 
 /// Pause before a failed request to the same leader is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -49,16 +47,8 @@ pub struct LeaseInfo {
 /// permissions, and send the request to LeaseManager or to the leader.
 #[derive(Debug)]
 pub struct LeaseHandle<'a> {
-    pub(super) member_id: MemberId,
-    pub(super) request_timeout: Duration,
+    pub(super) shared: &'a Shared,
     pub(super) proposer: &'a Proposer,
-    pub(super) mvcc: &'a MvccHandle,
-    pub(super) view: &'a Published<View>,
-    pub(super) raft_status: &'a Published<RaftStatus>,
-    pub(super) peer_status: &'a Published<PeerStatus>,
-    pub(super) peer_transport: &'a Mailbox<PeerMessage>,
-    pub(super) lease_manager: &'a Mailbox<LeaseMessage>,
-    pub(super) keep_alive_permits: &'a Arc<Semaphore>,
 }
 
 impl LeaseHandle<'_> {
@@ -83,12 +73,13 @@ impl LeaseHandle<'_> {
         id: i64,
         access: &Access,
     ) -> Result<impl Future<Output = Result<i64, Error>> + Unpin + use<>, Error> {
-        self.view.get().leased_keys().check_write_access(id, access)?;
+        self.shared.published.view.get().leased_keys().check_write_access(id, access)?;
         let permit = self.keep_alive_permits(1).await?;
         let (reply, receiver) = oneshot::channel();
-        let may_be_revoked = self.raft_status.get().unapplied_revocations.contains(&id);
+        let may_be_revoked =
+            self.shared.published.raft_status.get().unapplied_revocations.contains(&id);
         let message = LeaseMessage::KeepAlive { id, may_be_revoked, permit, reply };
-        self.lease_manager.send(message).await?;
+        self.shared.to.lease_manager.send(message).await?;
         // A dropped reply channel means that LeaseManager has stopped.
         Ok(receiver.map(|received| received.unwrap_or(Err(Error::Stopped))))
     }
@@ -96,8 +87,8 @@ impl LeaseHandle<'_> {
     /// The maximum number of unanswered keep-alives for one client stream. The limit is lower if
     /// the leader runs etcd, or if there is no leader and an etcd member could be elected.
     pub fn stream_keep_alives_max(&self) -> usize {
-        let peers = self.peer_status.get();
-        let may_go_to_etcd = match self.raft_status.get().leader {
+        let peers = self.shared.published.peer_status.get();
+        let may_go_to_etcd = match self.shared.published.raft_status.get().leader {
             MemberId::NONE => peers.oldest_etcd().is_some(),
             leader => peers.runs_etcd(leader),
         };
@@ -120,7 +111,8 @@ impl LeaseHandle<'_> {
             return Ok(Vec::new());
         }
         let permits = self.keep_alive_permits(ids.len()).await?;
-        let unapplied_revocations = Arc::clone(&self.raft_status.get().unapplied_revocations);
+        let unapplied_revocations =
+            Arc::clone(&self.shared.published.raft_status.get().unapplied_revocations);
         let message = |reply| LeaseMessage::ForwardedKeepAlives {
             ids,
             unapplied_revocations,
@@ -128,7 +120,7 @@ impl LeaseHandle<'_> {
             permits,
             reply,
         };
-        self.lease_manager.ask(message).await?
+        self.shared.to.lease_manager.ask(message).await?
     }
 
     /// Waits until `count` more keep-alives fit within [`KEEP_ALIVES_MAX`].
@@ -137,7 +129,7 @@ impl LeaseHandle<'_> {
             return Err(Error::TooManyRequests);
         }
         let count = u32::try_from(count).map_err(|_| Error::TooManyRequests)?;
-        let permits = Arc::clone(self.keep_alive_permits).acquire_many_owned(count).await;
+        let permits = Arc::clone(&self.shared.keep_alive_permits).acquire_many_owned(count).await;
         permits.map_err(|_| Error::Stopped)
     }
 
@@ -171,15 +163,17 @@ impl LeaseHandle<'_> {
         id: i64,
         with_keys: bool,
     ) -> Result<Option<LeaseInfo>, Error> {
-        let deadline = Instant::now() + self.request_timeout;
+        let deadline = Instant::now() + self.shared.basics.request_timeout();
         loop {
-            let leader = self.raft_status.get().leader;
+            let leader = self.shared.published.raft_status.get().leader;
             let answer = match leader {
                 MemberId::NONE => Err(Error::NoLeader),
-                _ if leader == self.member_id => self.time_to_live_as_leader(id, with_keys).await,
+                _ if leader == self.shared.identity.member_id => {
+                    self.time_to_live_as_leader(id, with_keys).await
+                }
                 peer => tokio::select! {
                     answer = self.ask_time_to_live(peer, id, with_keys) => answer,
-                    () = self.raft_status.wait_for_leader_change(peer) => Err(Error::LeaderChanged),
+                    () = self.shared.published.raft_status.wait_for_leader_change(peer) => Err(Error::LeaderChanged),
                     () = sleep_until(deadline) => Err(Error::Timeout),
                 },
             };
@@ -195,7 +189,7 @@ impl LeaseHandle<'_> {
                 return Err(error);
             }
             // Retry after the interval, or earlier if the leader changes.
-            let leader_change = self.raft_status.wait_for_leader_change(leader);
+            let leader_change = self.shared.published.raft_status.wait_for_leader_change(leader);
             let _ = timeout(RETRY_INTERVAL, leader_change).await;
         }
     }
@@ -208,7 +202,7 @@ impl LeaseHandle<'_> {
         with_keys: bool,
     ) -> Result<Option<LeaseInfo>, Error> {
         let question = question::Question::TimeToLive(question::TimeToLive { id, keys: with_keys });
-        let response = ask_peer(self.peer_transport, leader, question, None).await?;
+        let response = ask_peer(&self.shared.to.peer_transport, leader, question, None).await?;
         let Some(answer::Answer::TimeToLive(lease)) = response.answer else {
             return Err(Error::NotLeader);
         };
@@ -238,11 +232,15 @@ impl LeaseHandle<'_> {
         // committed entries are applied, so that a lease is found even if it was just granted
         // through another member.
         self.proposer.read_index().await?;
-        let remaining =
-            self.lease_manager.ask(|reply| LeaseMessage::TimeToLive { id, reply }).await??;
+        let remaining = self
+            .shared
+            .to
+            .lease_manager
+            .ask(|reply| LeaseMessage::TimeToLive { id, reply })
+            .await??;
         let Some(remaining) = remaining else { return Ok(None) };
         let keys = if with_keys {
-            self.mvcc.lease_keys(id).await?.map(|lease| lease.keys).unwrap_or_default()
+            self.shared.mvcc.lease_keys(id).await?.map(|lease| lease.keys).unwrap_or_default()
         } else {
             Vec::new()
         };
@@ -263,7 +261,12 @@ impl LeaseHandle<'_> {
         let mut leases: Vec<LeaseDeadline> = Vec::new();
         loop {
             let after = leases.last().map(|lease| lease.id);
-            let page = self.lease_manager.ask(|reply| LeaseMessage::List { after, reply }).await?;
+            let page = self
+                .shared
+                .to
+                .lease_manager
+                .ask(|reply| LeaseMessage::List { after, reply })
+                .await?;
             let is_last = page.len() < LEASES_PER_PAGE;
             leases.extend(page);
             if is_last {
@@ -278,7 +281,7 @@ impl LeaseHandle<'_> {
     /// Records which client was granted the lease `id`, for [`Self::leases_by_client`].
     pub async fn name_lease_holder(&self, id: i64, client: Arc<str>) {
         // The send fails only when the member is stopping, so the error is ignored.
-        let _ = self.lease_manager.send(LeaseMessage::GrantedTo { id, client }).await;
+        let _ = self.shared.to.lease_manager.send(LeaseMessage::GrantedTo { id, client }).await;
     }
 
     /// For each client, the number of existing leases that this member has granted to it.
@@ -286,7 +289,7 @@ impl LeaseHandle<'_> {
     /// # Errors
     /// [`Error::Stopped`] if the member is stopping.
     pub async fn leases_by_client(&self) -> Result<Vec<(Arc<str>, u64)>, Error> {
-        self.lease_manager.ask(LeaseMessage::Count).await
+        self.shared.to.lease_manager.ask(LeaseMessage::Count).await
     }
 
     /// Checks that the caller may list all leases.
@@ -295,6 +298,6 @@ impl LeaseHandle<'_> {
             return Ok(());
         }
         let access = access.clone();
-        self.mvcc.ask(|reply| MvccMessage::CheckLeases { access, reply }).await?
+        self.shared.mvcc.ask(|reply| MvccMessage::CheckLeases { access, reply }).await?
     }
 }

@@ -103,6 +103,7 @@ const MONITOR_MESSAGES: usize = 4;
 const PEER_MESSAGES: usize = 1024;
 
 /// The sending ends of all mailboxes.
+#[derive(Debug)]
 pub(super) struct Mailboxes {
     pub(super) raft_requests: Mailbox<RaftMessage>,
     pub(super) raft_inbound: Mailbox<RaftInbound>,
@@ -147,7 +148,7 @@ pub(super) fn mailboxes(
 ) -> (Mailboxes, Inboxes) {
     let shards = config.watch_threads.shards();
     // Only the simulator lowers capacities, and only where the senders can handle a full mailbox.
-    let limited = |capacity: usize| capacity.min(config.budgets.get().mailbox_capacity_max);
+    let limited = |capacity: usize| capacity.min(config.basics.budgets.get().mailbox_capacity_max);
     let (raft_requests, raft_requests_inbox) = registry.mailbox("raft_requests", RAFT_REQUESTS);
     let (raft_inbound, raft_inbound_inbox) =
         registry.mailbox("raft_inbound", limited(RAFT_INBOUND));

@@ -9,7 +9,7 @@ use castd_storage::wal::Identity;
 use castd_storage::{ClusterId, Error, MemberId};
 use futures_util::FutureExt;
 
-use super::{ActorSystemConfig, Assembled, Incarnation, assemble};
+use super::{ActorSystemConfig, Assembled, Basics, assemble};
 use crate::actor_system::data_dir::InitialState;
 use crate::actor_system::data_dir::sim::open;
 use crate::framework::{Driver, Runtime};
@@ -24,7 +24,8 @@ fn member() -> Assembled {
     let cluster = ClusterState { members: [(MEMBER, info)].into(), ..ClusterState::default() };
     let opened =
         open(&SimDisk::new(), 1 << 16, identity, &InitialState::Bootstrap(cluster), false).unwrap();
-    assemble(opened, &ActorSystemConfig::for_tests(), &Incarnation::now()).unwrap()
+    let config = ActorSystemConfig::new(&opened, Basics::default());
+    assemble(opened, &config).unwrap()
 }
 
 #[test]

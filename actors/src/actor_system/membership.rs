@@ -8,15 +8,13 @@ use std::time::{Duration, Instant};
 use castd_proto::castdpb::{answer, question};
 use castd_storage::auth::Secret;
 use castd_storage::cluster::{MemberChange, MemberInfo, quorum};
-use castd_storage::mvcc::View;
 use castd_storage::{Error, LogIndex, MemberId, mixed};
 use tokio::time::timeout;
 
-use super::promotion_metrics::PromotionMetrics;
-use crate::framework::{Mailbox, Published};
-use crate::messages::peer_transport::{PeerMessage, PeerStatus, ask_peer};
+use super::handle::Shared;
+use crate::messages::peer_transport::ask_peer;
 use crate::messages::proposer::Proposer;
-use crate::messages::raft_node::{RaftMessage, RaftStatus};
+use crate::messages::raft_node::RaftMessage;
 
 /// A peer counts as healthy once it has been connected for this long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
@@ -53,16 +51,8 @@ impl Default for MembershipRules {
 /// in the caller's task.
 #[derive(Debug)]
 pub struct RaftHandle<'a> {
-    pub(super) member_id: MemberId,
-    pub(super) request_timeout: Duration,
-    pub(super) rules: MembershipRules,
+    pub(super) shared: &'a Shared,
     pub(super) proposer: &'a Proposer,
-    pub(super) view: &'a Published<View>,
-    pub(super) raft_status: &'a Published<RaftStatus>,
-    pub(super) peer_status: &'a Published<PeerStatus>,
-    pub(super) peer_transport: &'a Mailbox<PeerMessage>,
-    pub(super) raft_requests: &'a Mailbox<RaftMessage>,
-    pub(super) promotion_metrics: &'a PromotionMetrics,
 }
 
 impl RaftHandle<'_> {
@@ -72,13 +62,13 @@ impl RaftHandle<'_> {
     /// [`Error::NotLeader`] if this member is not the leader. Only the leader tracks the progress
     /// of the other members.
     pub async fn progress(&self) -> Result<Vec<(MemberId, LogIndex)>, Error> {
-        self.raft_requests.try_ask(|reply| RaftMessage::Progress { reply }).await?
+        self.shared.to.raft_requests.try_ask(|reply| RaftMessage::Progress { reply }).await?
     }
 
     /// Asks RaftNode to write the commit index to the WAL. Call it before the actors stop.
     pub async fn write_commit(&self) {
         // A failure can be ignored, because RaftNode also writes the commit index at its ticks.
-        let _ = self.raft_requests.try_ask(RaftMessage::WriteCommit).await;
+        let _ = self.shared.to.raft_requests.try_ask(RaftMessage::WriteCommit).await;
     }
 
     /// Transfers leadership to the member `to`, or to the connected member with the longest log
@@ -90,7 +80,11 @@ impl RaftHandle<'_> {
     /// - [`Error::Unhealthy`] if `to` is [`MemberId::NONE`] and no other voter is connected.
     /// - [`Error::TimeoutLeaderTransfer`] if the transfer is aborted or takes too long.
     pub async fn transfer_leader(&self, to: MemberId) -> Result<(), Error> {
-        self.raft_requests.try_ask(|reply| RaftMessage::TransferLeader { to, reply }).await?
+        self.shared
+            .to
+            .raft_requests
+            .try_ask(|reply| RaftMessage::TransferLeader { to, reply })
+            .await?
     }
 
     /// Replicates and applies a membership change without the checks of [`MembershipRules`].
@@ -115,7 +109,7 @@ impl RaftHandle<'_> {
         peer_urls: Vec<String>,
         is_learner: bool,
     ) -> Result<(), Error> {
-        if self.rules.strict {
+        if self.shared.basics.rules.strict {
             self.check_addition(is_learner)?;
         }
         let member = MemberInfo { id, peer_urls, is_learner, ..MemberInfo::default() };
@@ -125,14 +119,14 @@ impl RaftHandle<'_> {
     /// The limit on the number of learners, which this member enforces when it adds a member. This
     /// is the configured limit, or 1 if any peer runs an etcd version older than 3.6.
     pub fn max_learners(&self) -> u32 {
-        let configured = self.rules.max_learners;
-        let etcd = self.peer_status.get().oldest_etcd();
+        let configured = self.shared.basics.rules.max_learners;
+        let etcd = self.shared.published.peer_status.get().oldest_etcd();
         etcd.map_or(configured, |etcd| mixed::max_learners(etcd, configured))
     }
 
     /// Refuses to add a member if the larger cluster might have no quorum.
     fn check_addition(&self, is_learner: bool) -> Result<(), Error> {
-        let view = self.view.get();
+        let view = self.shared.published.view.get();
         let cluster = view.cluster();
         let refused = |error| refusal("add", MemberId::NONE, error);
         if !is_learner && !cluster.may_add_voter() {
@@ -155,12 +149,12 @@ impl RaftHandle<'_> {
     /// - [`Error::MemberNotEnoughStarted`] if too few voters have started.
     /// - [`Error::Unhealthy`] if too few voters are connected.
     pub async fn remove_member(&self, id: MemberId) -> Result<(), Error> {
-        if self.rules.strict {
+        if self.shared.basics.rules.strict {
             self.check_removal(id)?;
         }
         // Refuse to remove the last voter before the removal is proposed. castd would also refuse
         // when it applies the entry, but a learner that runs etcd would not.
-        if self.view.get().cluster().voters().all(|voter| voter.id == id) {
+        if self.shared.published.view.get().cluster().voters().all(|voter| voter.id == id) {
             return Err(refusal("remove", id, Error::MemberNotEnoughStarted));
         }
         self.transfer_before_removal(id).await;
@@ -169,20 +163,20 @@ impl RaftHandle<'_> {
             outcome = self.change_members(&change) => outcome,
             // A member that removes itself may never get the outcome, because the other members
             // disconnect it as soon as they have applied the removal.
-            () = self.wait_until_removed(), if id == self.member_id => Ok(()),
+            () = self.wait_until_removed(), if id == self.shared.identity.member_id => Ok(()),
         }
     }
 
     /// Whether this member was removed from the cluster: it has applied its own removal, or a peer
     /// has rejected it as removed.
     pub fn is_removed(&self) -> bool {
-        self.view.get().cluster().removed.contains(&self.member_id)
-            || self.peer_status.get().removed
+        self.shared.published.view.get().cluster().removed.contains(&self.shared.identity.member_id)
+            || self.shared.published.peer_status.get().removed
     }
 
     /// Waits until this member is removed from the cluster.
     pub async fn wait_until_removed(&self) {
-        // Poll, because subscribing to `self.view` (the state machine's latest state) would wake
+        // Poll, because subscribing to `self.shared.published.view` (the state machine's latest state) would wake
         // this task for every write.
         while !self.is_removed() {
             tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
@@ -192,10 +186,11 @@ impl RaftHandle<'_> {
     /// Whether this member still has to tell the followers that its own removal is committed. This
     /// is necessary only if it was the leader when it was removed.
     pub fn must_announce_removal(&self) -> bool {
-        let raft = self.raft_status.get();
+        let raft = self.shared.published.raft_status.get();
         // Stop once a peer rejects this member as removed. That peer has applied the removal, and
         // will not answer this member's heartbeats any more.
-        (raft.is_leader || raft.is_repeating_removal) && !self.peer_status.get().removed
+        (raft.is_leader || raft.is_repeating_removal)
+            && !self.shared.published.peer_status.get().removed
     }
 
     /// Waits until [`Self::must_announce_removal`] is false, but no longer than the request
@@ -206,15 +201,18 @@ impl RaftHandle<'_> {
                 tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
             }
         };
-        let _ = timeout(self.request_timeout, waiting).await;
+        let _ = timeout(self.shared.basics.request_timeout(), waiting).await;
     }
 
     /// Transfers the leadership if this member is the leader and is about to remove itself. The
     /// other members then need not wait for an election timeout. A failed transfer does not stop
     /// the removal.
     async fn transfer_before_removal(&self, id: MemberId) {
-        let is_leader_removing_itself = id == self.member_id && self.raft_status.get().is_leader;
-        if is_leader_removing_itself && self.view.get().cluster().voters().count() > 1 {
+        let is_leader_removing_itself = id == self.shared.identity.member_id
+            && self.shared.published.raft_status.get().is_leader;
+        if is_leader_removing_itself
+            && self.shared.published.view.get().cluster().voters().count() > 1
+        {
             let outcome = timeout(TRANSFER_TIMEOUT, self.transfer_leader(MemberId::NONE)).await;
             tracing::info!(?outcome, "leadership transfer before the leader's removal");
         }
@@ -222,7 +220,7 @@ impl RaftHandle<'_> {
 
     /// Refuses to remove a voter if the remaining voters might have no quorum.
     fn check_removal(&self, id: MemberId) -> Result<(), Error> {
-        let view = self.view.get();
+        let view = self.shared.published.view.get();
         let cluster = view.cluster();
         if cluster.members.get(&id).is_some_and(|member| member.is_learner) {
             return Ok(());
@@ -230,8 +228,8 @@ impl RaftHandle<'_> {
         if !cluster.may_remove_voter(id) {
             return Err(refusal("remove", id, Error::MemberNotEnoughStarted));
         }
-        let is_self = id == self.member_id;
-        if !is_self && !self.peer_status.get().active_since.contains_key(&id) {
+        let is_self = id == self.shared.identity.member_id;
+        if !is_self && !self.shared.published.peer_status.get().active_since.contains_key(&id) {
             // Removing a disconnected member does not reduce the number of connected voters.
             return Ok(());
         }
@@ -246,15 +244,17 @@ impl RaftHandle<'_> {
     /// Number of voters that have been connected for more than [`HEALTHY_AFTER`]. This member
     /// counts too if it is a voter.
     fn connected_voters(&self) -> usize {
-        let view = self.view.get();
-        let peers = self.peer_status.get();
+        let view = self.shared.published.view.get();
+        let peers = self.shared.published.peer_status.get();
         let now = Instant::now();
         let is_healthy = |id: &MemberId| {
             let since = peers.active_since.get(id);
             since.is_some_and(|since| now.saturating_duration_since(*since) > HEALTHY_AFTER)
         };
         let voters = view.cluster().voters();
-        voters.filter(|voter| voter.id == self.member_id || is_healthy(&voter.id)).count()
+        voters
+            .filter(|voter| voter.id == self.shared.identity.member_id || is_healthy(&voter.id))
+            .count()
     }
 
     /// Changes a member's peer URLs.
@@ -267,11 +267,11 @@ impl RaftHandle<'_> {
     /// - Any error of the read index request or of the proposal.
     pub async fn update_member(&self, id: MemberId, peer_urls: Vec<String>) -> Result<(), Error> {
         self.proposer.read_index().await?;
-        let view = self.view.get();
+        let view = self.shared.published.view.get();
         if !view.cluster().members.contains_key(&id) {
             return Err(Error::MemberNotFound);
         }
-        for program in self.peer_status.get().programs.values() {
+        for program in self.shared.published.peer_status.get().programs.values() {
             mixed::check_update(id, view.cluster(), *program)?;
         }
         drop(view);
@@ -291,10 +291,10 @@ impl RaftHandle<'_> {
     /// - Any error of the proposal.
     pub async fn promote_member(&self, id: MemberId, token: Option<&Secret>) -> Result<(), Error> {
         loop {
-            let leader = self.raft_status.get().leader;
+            let leader = self.shared.published.raft_status.get().leader;
             let outcome = match leader {
                 MemberId::NONE => Err(Error::NotLeader),
-                own if own == self.member_id => self.promote_as_leader(id).await,
+                own if own == self.shared.identity.member_id => self.promote_as_leader(id).await,
                 other => self.ask_to_promote(other, id, token.cloned()).await,
             };
             match outcome {
@@ -302,7 +302,11 @@ impl RaftHandle<'_> {
                 Err(Error::NotLeader | Error::NoLeader | Error::LeaderChanged) => {}
                 outcome => return outcome,
             }
-            let _ = timeout(RETRY_INTERVAL, self.raft_status.wait_for_leader_change(leader)).await;
+            let _ = timeout(
+                RETRY_INTERVAL,
+                self.shared.published.raft_status.wait_for_leader_change(leader),
+            )
+            .await;
         }
     }
 
@@ -314,7 +318,7 @@ impl RaftHandle<'_> {
         token: Option<Secret>,
     ) -> Result<(), Error> {
         let question = question::Question::Promote(question::Promote { member_id: id.get() });
-        let outcome = ask_peer(self.peer_transport, leader, question, token).await;
+        let outcome = ask_peer(&self.shared.to.peer_transport, leader, question, token).await;
         match outcome.map(|answer| answer.answer) {
             // Waits until this member has applied the promotion, too.
             Ok(Some(answer::Answer::Promote(_))) => self.proposer.read_index().await,
@@ -332,7 +336,7 @@ impl RaftHandle<'_> {
     /// [`Self::promote_member`].
     pub async fn promote_as_leader(&self, id: MemberId) -> Result<(), Error> {
         let outcome = self.promote(id).await;
-        self.promotion_metrics.count(outcome);
+        self.shared.promotion_metrics.count(outcome);
         outcome
     }
 
@@ -347,7 +351,7 @@ impl RaftHandle<'_> {
         // The learner's addition may be committed, but not applied here yet.
         self.proposer.read_index().await?;
         let progress = self.progress().await?;
-        let view = self.view.get();
+        let view = self.shared.published.view.get();
         let cluster = view.cluster();
         let member = cluster.members.get(&id).ok_or(Error::MemberNotFound)?;
         if !member.is_learner {
@@ -355,7 +359,7 @@ impl RaftHandle<'_> {
         }
         let learner_progress = progress.iter().find(|(peer_id, _)| *peer_id == id);
         let learner_index = learner_progress.map_or(0, |(_, index)| index.get());
-        let committed = self.raft_status.get().committed;
+        let committed = self.shared.published.raft_status.get().committed;
         let leader_index = committed.max(view.applied_index()).get();
         if learner_index.saturating_mul(100) < leader_index.saturating_mul(READY_PERCENT) {
             tracing::error!(
@@ -364,7 +368,7 @@ impl RaftHandle<'_> {
             );
             return Err(Error::LearnerNotReady);
         }
-        if self.rules.strict && !cluster.may_promote() {
+        if self.shared.basics.rules.strict && !cluster.may_promote() {
             return Err(refusal("promote", id, Error::MemberNotEnoughStarted));
         }
         Ok(())

@@ -1,15 +1,11 @@
 //! Creates, connects and starts all actors. The network services reach the actors through
 //! [`ActorSystem`].
 //!
-//! ```text
-//!  services ── Proposer, read_index ──▶ RaftNode ──▶ WalWriter (own thread)
-//!    ▲                                  │  ▲ Persisted, Applied, CheckpointWritten
-//!    │ view (immutable)                 ▼  │
-//!    │                              ApplyLoop ──▶ Mvcc (own thread) ──▶ Checkpointer (own thread)
-//!    │                                  │            │ events     │ lease changes
-//!    └── watch ◀── WatchHub ◀───────────┼────────────┘            ▼
-//!                                   Compactor              LeaseManager
-//! ```
+//! | file | contents |
+//! |---|---|
+//! | [`data_dir`] | opens a member's data |
+//! | `config`, `mailboxes`, `assemble`, `start` | the settings, the capacities, the wiring, and the threads |
+//! | the others | [`ActorSystem`]: the steps of a request that run in the caller's task |
 //!
 //! RaftNode, ApplyLoop, LeaseManager, Compactor and ClusterMonitor share an arbiter (a thread of
 //! actix), so that messages between them wake no thread. On a small machine, WatchHub and
@@ -36,8 +32,8 @@ mod proposal_check;
 mod request_batcher;
 mod start;
 
-pub use assemble::{Assembled, HubParts, Incarnation, StartError, assemble};
-pub use config::{ActorSystemConfig, PeerConfig, WatchThreads};
+pub use assemble::{Assembled, HubParts, StartError, assemble};
+pub use config::{ActorSystemConfig, Basics, Incarnation, WatchThreads};
 pub use handle::ActorSystem;
 pub use key_room::KeyRoom;
 pub use leases::{LeaseHandle, LeaseInfo};

@@ -14,7 +14,7 @@ impl ActorSystem {
     /// member gets an exit, and this method does not return.
     pub async fn begin_checks(&self, checks_hashes: bool) {
         // Fails only when the member stops.
-        let _ = self.shared.cluster_monitor.send(MonitorMessage::Begin { checks_hashes }).await;
+        let _ = self.shared.to.cluster_monitor.send(MonitorMessage::Begin { checks_hashes }).await;
         self.wait_for_monitor(|status| status.is_admitted).await;
     }
 
@@ -24,26 +24,26 @@ impl ActorSystem {
     /// # Errors
     /// [`Error::Stopped`].
     pub async fn peer_versions(&self) -> Result<Vec<(MemberId, Option<answer::Info>)>, Error> {
-        self.shared.cluster_monitor.ask(MonitorMessage::PeerVersions).await
+        self.shared.to.cluster_monitor.ask(MonitorMessage::PeerVersions).await
     }
 
     /// The etcd version that this member reports to its peers, if that version is lower than its
     /// real version. For the reason, see [`MonitorStatus::held_version`].
     pub fn held_version(&self) -> Option<EtcdVersion> {
-        self.shared.monitor_status.get().held_version(self.view().cluster())
+        self.shared.published.monitor_status.get().held_version(self.view().cluster())
     }
 
     /// The hash of the key-value history that was computed for the compaction at `revision`.
     /// Returns `None` if there is no such hash: only the hashes of the last few compactions are
     /// kept.
     pub fn compaction_hash(&self, revision: i64) -> Option<HashKv> {
-        self.shared.hashes.of_compaction(revision)
+        self.shared.published.hashes.of_compaction(revision)
     }
 
     /// This member's quarantine state. A quarantined member serves no keys, because its data
     /// differs from the majority's data.
     pub fn quarantine(&self) -> Quarantine {
-        self.shared.monitor_status.get().quarantine
+        self.shared.published.monitor_status.get().quarantine
     }
 
     /// Resolves when this member is quarantined.
@@ -56,7 +56,7 @@ impl ActorSystem {
         &self,
         is_reached: fn(&MonitorStatus) -> bool,
     ) -> impl Future<Output = ()> + use<> {
-        let status = self.shared.monitor_status.clone();
+        let status = self.shared.published.monitor_status.clone();
         async move {
             // `wait_for` cannot fail, because `status` keeps the channel open.
             let _ = status.subscribe().wait_for(|current| is_reached(current)).await;

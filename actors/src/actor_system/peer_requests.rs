@@ -64,10 +64,10 @@ impl ActorSystem {
         // A request for revision 0 usually asks for the hash at the newest revision. But if there
         // was a compaction at revision 0, a leader that runs etcd expects the stored hash of that
         // compaction.
-        let compaction_hashes = self.shared.hashes.compactions.get();
+        let compaction_hashes = self.shared.published.hashes.compactions.get();
         let found = match compaction_hashes.iter().find(|hash| hash.hash_revision == 0) {
             Some(stored_hash) if request.revision == 0 => HashKv { revision: 0, ..*stored_hash },
-            _ => self.shared.hashes.up_to(request.revision).await?,
+            _ => self.shared.published.hashes.up_to(request.revision).await?,
         };
         Ok(answer::HashKv {
             hash: found.hash,

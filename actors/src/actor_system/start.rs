@@ -6,11 +6,11 @@ use std::thread::JoinHandle;
 
 use actix::ArbiterHandle;
 
-use super::assemble::{HubParts, Incarnation, StartError, assemble};
+use super::assemble::{HubParts, StartError, assemble};
 use super::config::ActorSystemConfig;
 use crate::actor_system::ActorSystem;
 use crate::actor_system::data_dir::Opened;
-use crate::framework::{Arbiters, FatalReport, Runtime, ThreadMailbox};
+use crate::framework::{Arbiters, ThreadMailbox};
 use crate::messages::checkpointer::CheckpointMessage;
 use crate::messages::exit::ExitReceiver;
 use crate::messages::mvcc::{MvccHandle, MvccMessage};
@@ -104,18 +104,20 @@ pub fn start(
 ) -> Result<(ActorSystem, Running, ExitReceiver), StartError> {
     let mut arbiters = Arbiters::default();
     let consensus = arbiters.start(c"consensus", 1)?.remove(0);
-    let peer_arbiter = arbiters.start(c"peer-transport", config.peers.has_own_thread.into())?.pop();
+    let peer_arbiter = arbiters.start(c"peer-transport", config.has_peer_thread.into())?.pop();
     let hub_arbiters = arbiters.start(c"watch-hub", config.watch_threads.own())?;
 
-    let incarnation = Incarnation::now();
-    let parts = assemble(opened, config, &incarnation)?;
+    let parts = assemble(opened, config)?;
 
-    let runtime = Runtime { clock: incarnation.clock, fatal: FatalReport::clone(&config.fatal) };
+    let runtime = &config.runtime;
     // These three actors each get an OS thread.
     let wal_thread = runtime.spawn_on_thread("wal-writer", parts.wal)?;
     let started = runtime
         .spawn_on_thread("checkpointer", parts.checkpointer)
-        .map(|thread| CheckpointerThread { mailbox: parts.checkpointer_mailbox, thread })
+        .map(|thread| CheckpointerThread {
+            mailbox: parts.actors.shared.to.checkpointer.clone(),
+            thread,
+        })
         .and_then(|checkpointer| match runtime.spawn_on_thread("mvcc", parts.mvcc) {
             Ok(mvcc_thread) => Ok((checkpointer, mvcc_thread)),
             Err(error) => {
@@ -126,7 +128,7 @@ pub fn start(
     let (checkpointer, mvcc_thread) = match started {
         Ok(threads) => threads,
         Err(error) => {
-            parts.actors.shared.wal.send_blocking(WalMessage::Stop);
+            parts.actors.shared.to.wal_writer.send_blocking(WalMessage::Stop);
             let _ = wal_thread.join();
             return Err(error.into());
         }
@@ -138,12 +140,11 @@ pub fn start(
     let actors = ActorSystem { peer_service, ..parts.actors };
     runtime.spawn_on_arbiter(peer_arbiter.as_ref().unwrap_or(&consensus), move || transport);
     let HubParts { settings, edges, metrics, shards } = parts.hub;
-    let progress = config.watch_progress;
     for (shard, inboxes) in shards.into_iter().enumerate() {
         let edges = edges.clone();
         let metrics = metrics.clone();
         runtime.spawn_on_arbiter(hub_arbiters.get(shard).unwrap_or(&consensus), move || {
-            WatchHub::new(shard, settings, edges, progress, inboxes, metrics)
+            WatchHub::new(shard, settings, edges, inboxes, metrics)
         });
     }
     runtime.spawn_on_arbiter(&consensus, move || parts.lease_manager);
@@ -158,7 +159,7 @@ pub fn start(
     let running = Running {
         consensus,
         arbiters: ManuallyDrop::new(arbiters),
-        wal: actors.shared.wal.clone(),
+        wal: actors.shared.to.wal_writer.clone(),
         wal_thread,
         mvcc,
         mvcc_thread,

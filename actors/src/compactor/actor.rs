@@ -16,7 +16,7 @@ use castd_storage::quota::Quota;
 use castd_storage::{Error, MemberId};
 use tokio::sync::{Semaphore, oneshot};
 
-use super::Schedule;
+use super::core::{AutoCompaction, Schedule};
 use crate::framework::{Actor, Context, Inbox, Published, Publisher, ThreadMailbox, Throttle};
 use crate::messages::compactor::{CompactorMessage, HashRequest};
 use crate::messages::mvcc::MvccMessage;
@@ -56,6 +56,8 @@ pub struct ScrubPace {
 /// Compactor's settings.
 #[derive(Clone, Copy, Debug)]
 pub struct CompactorSettings {
+    /// When to compact automatically.
+    pub auto_compaction: AutoCompaction,
     /// How fast the records of compacted revisions are freed.
     pub pace: ScrubPace,
     /// The member's space quota.
@@ -65,6 +67,14 @@ pub struct CompactorSettings {
     /// Whether this member acts as a read replica, which serves clients although it is a learner.
     /// Has no effect while the member is a voter.
     pub serves_as_learner: bool,
+}
+
+impl CompactorSettings {
+    /// Settings without automatic compaction.
+    pub fn new(member_id: MemberId, quota: Quota, serves_as_learner: bool) -> Self {
+        let pace = ScrubPace { records: 1000, pause: Duration::from_millis(1) };
+        Self { auto_compaction: AutoCompaction::Off, pace, quota, member_id, serves_as_learner }
+    }
 }
 
 /// Compactor's connections to other actors.
@@ -117,14 +127,14 @@ pub struct Compactor {
 impl Compactor {
     /// Creates the actor with its inbox.
     pub fn new(
-        schedule: Schedule,
         settings: CompactorSettings,
+        now_ms: u64,
         edges: CompactorEdges,
         messages: Inbox<CompactorMessage>,
     ) -> Self {
         let scrubbed_revision = edges.view.get().compact_revision();
         Self {
-            schedule,
+            schedule: Schedule::new(settings.auto_compaction, now_ms),
             settings,
             edges,
             is_raising_alarm: false,
@@ -447,9 +457,14 @@ mod tests {
                 damages: DamageReporter::unconnected(),
             };
             let pace = ScrubPace { records: 1, pause: Duration::ZERO };
-            let settings = CompactorSettings { pace, quota, member_id, serves_as_learner: false };
-            let schedule = Schedule::new(AutoCompaction::Off, 0);
-            let compactor = Compactor::new(schedule, settings, edges, inbox);
+            let settings = CompactorSettings {
+                auto_compaction: AutoCompaction::Off,
+                pace,
+                quota,
+                member_id,
+                serves_as_learner: false,
+            };
+            let compactor = Compactor::new(settings, 0, edges, inbox);
             let clock_ms = Arc::default();
             let clock = Clock::manual(Arc::clone(&clock_ms));
             let driver = Driver::new(compactor, &Runtime { clock, ..Runtime::default() });

@@ -15,4 +15,4 @@ mod actor;
 mod core;
 
 pub use actor::{Compactor, CompactorEdges, CompactorSettings, ScrubPace};
-pub use core::{AutoCompaction, Schedule};
+pub use core::AutoCompaction;

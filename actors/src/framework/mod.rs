@@ -6,7 +6,7 @@
 //!
 //! actix provides threads that several actors share, called *arbiters*, and schedules the actors on
 //! them. But an actix handler gets one message at a time, at a moment that actix chooses, and
-//! actix's timers use real time. So castd's ten actors do not implement `actix::Handler`. Each
+//! actix's timers use real time. So castd's eleven actors do not implement `actix::Handler`. Each
 //! implements [`Actor::step`], which takes all waiting messages as one batch, and gets the time and
 //! timers from a [`Context`].
 //!

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Unbounded};
+use std::time::Duration;
 
 use castd_proto::etcdserverpb::LeaseCheckpoint;
 use castd_storage::mvcc::{LeaseChange, LeaseMeta};
@@ -59,6 +60,20 @@ pub struct LeaseSettings {
     /// The minimum TTL; shorter TTLs are raised to it. The raft log can contain shorter TTLs,
     /// because an etcd member proposes the TTL exactly as its client sent it.
     pub ttl_min_s: i64,
+}
+
+impl LeaseSettings {
+    /// The settings for this election timeout. As in etcd, the shortest TTL is 1.5 election timeouts,
+    /// rounded up to whole seconds, so that a lease outlives an election.
+    pub fn new(election: Duration) -> Self {
+        let election_ms = u64::try_from(election.as_millis()).unwrap_or(u64::MAX);
+        let ttl_min_s = (election.as_millis() * 3).div_ceil(2000);
+        Self {
+            promotion_grace_ms: election_ms,
+            ttl_min_s: i64::try_from(ttl_min_s).unwrap_or(i64::MAX),
+            ..Self::default()
+        }
+    }
 }
 
 impl Default for LeaseSettings {

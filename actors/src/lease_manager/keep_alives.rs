@@ -23,10 +23,12 @@
 
 use std::collections::BTreeMap;
 use std::mem;
+use std::time::Duration;
 
 use castd_storage::{Error, InjectedFault, MemberId, Term, is_injected};
 
 use super::core::{KeepAliveOutcome, LeaseCore};
+use crate::framework::request_timeout;
 use crate::messages::lease_manager::STILL_WAITING;
 
 /// Limits of the queue.
@@ -47,6 +49,18 @@ pub struct KeepAliveSettings {
     pub immediate_requests_max: usize,
     /// Maximum number of concurrent requests to a leader that runs etcd.
     pub etcd_requests_max: usize,
+}
+
+impl KeepAliveSettings {
+    /// The settings for this election timeout.
+    pub fn new(election: Duration) -> Self {
+        let to_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        Self {
+            timeout_ms: to_ms(request_timeout(election)),
+            confirmation_valid_ms: to_ms(election) / 2,
+            ..Self::default()
+        }
+    }
 }
 
 impl Default for KeepAliveSettings {

@@ -15,7 +15,7 @@ use castd_storage::auth::Secret;
 use castd_storage::cluster::ClusterState;
 use castd_storage::mixed::Program;
 use castd_storage::mvcc::KeyBudget;
-use castd_storage::{Error, MemberId, Term};
+use castd_storage::{Error, EtcdVersion, MemberId, Term};
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::oneshot;
 
@@ -139,7 +139,7 @@ impl PeerStatus {
     }
 
     /// The oldest version of etcd among the peers, if any of them runs etcd.
-    pub fn oldest_etcd(&self) -> Option<castd_storage::EtcdVersion> {
+    pub fn oldest_etcd(&self) -> Option<EtcdVersion> {
         self.programs.values().filter_map(|program| program.etcd_version()).min()
     }
 }

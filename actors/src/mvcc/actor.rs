@@ -87,6 +87,21 @@ pub struct MvccSettings {
     pub replay_end: LogIndex,
 }
 
+impl MvccSettings {
+    /// Settings without checkpoints, hashes or warnings.
+    pub fn new(quota: Quota, replay_end: LogIndex) -> Self {
+        let checkpoint_policy =
+            CheckpointPolicy { log_bytes: u64::MAX, entries: u64::MAX, save_interval: None };
+        Self {
+            checkpoint_policy,
+            slow_apply: Duration::MAX,
+            quota,
+            hash_compactions: false,
+            replay_end,
+        }
+    }
+}
+
 /// A compaction whose request has the `physical` flag set. Its reply waits until the compacted
 /// records are freed.
 #[derive(Debug)]

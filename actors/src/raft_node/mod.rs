@@ -46,7 +46,7 @@ mod slow_disks;
 mod snapshots;
 mod status;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod tick;
 mod typed;
 mod validation;

@@ -1,9 +1,17 @@
 //! Settings of RaftNode.
 
+use std::time::Duration;
+
 use castd_storage::{LogIndex, MemberId};
 
 use super::tick::Ticks;
+use crate::framework::request_timeout;
 use crate::messages::budgets::RaftBudgets;
+
+/// A read index request is sent again if it is still unanswered after this time, as in etcd.
+const READ_RETRY: Duration = Duration::from_millis(500);
+/// Keeps the leadership from going round when the stores of all members stall again and again.
+const STORE_HANDOVER_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Settings of raft. Times are in ticks, which are heartbeat intervals.
 #[derive(Clone, Debug)]
@@ -27,7 +35,7 @@ pub struct RaftSettings {
     /// The last log index that the state machine had already applied at startup.
     pub applied: LogIndex,
     /// A number that differs for each start of this member. It is part of each read index request,
-    /// so that answers to the requests of an earlier process are ignored.
+    /// so that answers to the requests of an earlier process are ignored. The proposal ids begin at it.
     pub run: u64,
     /// Ticks after which a proposal or a read without an outcome fails.
     pub request_timeout_ticks: Ticks,
@@ -39,4 +47,35 @@ pub struct RaftSettings {
     pub read_retry_ticks: Ticks,
     /// Seed for randomizing the election timeout. It should differ between members.
     pub seed: u64,
+}
+
+impl RaftSettings {
+    /// The default settings for a member with an empty log.
+    pub fn new(
+        member_id: MemberId,
+        heartbeat: Duration,
+        election: Duration,
+        budgets: RaftBudgets,
+    ) -> Self {
+        let to_ticks = |time: Duration| {
+            let ticks = time.as_nanos() / heartbeat.as_nanos().max(1);
+            Ticks::new(u64::try_from(ticks).unwrap_or(u64::MAX))
+        };
+        Self {
+            member_id,
+            election_ticks: to_ticks(election),
+            pre_vote: true,
+            serves_as_learner: false,
+            campaign_at_once: true,
+            snapshot_count: 10_000,
+            catchup_entries: 5000,
+            applied: LogIndex::ZERO,
+            run: 0,
+            request_timeout_ticks: to_ticks(request_timeout(election)),
+            store_handover_ticks: to_ticks(STORE_HANDOVER_INTERVAL),
+            budgets,
+            read_retry_ticks: to_ticks(READ_RETRY).max(Ticks::ONE),
+            seed: 0,
+        }
+    }
 }

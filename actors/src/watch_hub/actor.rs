@@ -205,7 +205,6 @@ pub struct WatchHub {
     settings: HubSettings,
     edges: HubEdges,
     streams: StreamChannels,
-    progress_interval: Duration,
     events: Inbox<HubMessage>,
     requests: Inbox<HubMessage>,
     /// The shard's number, as a metric label.
@@ -227,7 +226,6 @@ impl WatchHub {
         shard: usize,
         settings: HubSettings,
         edges: HubEdges,
-        progress_interval: Duration,
         (events, requests): (Inbox<HubMessage>, Inbox<HubMessage>),
         metrics: HubMetrics,
     ) -> Self {
@@ -236,7 +234,6 @@ impl WatchHub {
             settings,
             edges,
             streams: StreamChannels::default(),
-            progress_interval,
             events,
             requests,
             shard: shard.to_string(),
@@ -455,7 +452,7 @@ impl Actor for WatchHub {
 
     fn start(&mut self, context: &mut Context<Self>) {
         self.serve_when_unblocked(context);
-        context.run_interval(self.progress_interval, Self::notify_progress);
+        context.run_interval(self.settings.progress_interval, Self::notify_progress);
         context.run_interval(TICK_INTERVAL, |hub, context| {
             let now = context.now();
             hub.update(context, |hub| {

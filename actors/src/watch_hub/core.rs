@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use castd_proto::etcdserverpb::ResponseHeader;
 use castd_storage::mvcc::{PieceLimits, View};
@@ -59,6 +59,8 @@ pub struct HubSettings {
     /// Whether watchers without `progress_notify` are also told their progress after a compaction
     /// and before a stop.
     pub informs_all: bool,
+    /// The interval of progress notifications to idle watchers.
+    pub progress_interval: Duration,
 }
 
 impl HubSettings {
@@ -81,6 +83,7 @@ impl HubSettings {
             // buffers are full too.
             unmerged_responses_max: 1024,
             informs_all: false,
+            progress_interval: Duration::from_secs(600),
         }
     }
 

@@ -21,9 +21,9 @@ use crate::messages::raft_node::{
 use crate::messages::reply::Reply;
 
 /// The id of the tested member, as the plain integer that raft-rs and protobuf use.
-pub(crate) const ME: u64 = 7;
+pub(super) const ME: u64 = 7;
 
-pub(crate) fn settings(applied: u64) -> RaftSettings {
+pub(super) fn settings(applied: u64) -> RaftSettings {
     RaftSettings {
         member_id: MemberId::new(ME),
         election_ticks: Ticks::new(10),

@@ -5,21 +5,22 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use castd_actors::actor_system::data_dir::Opened;
 use castd_actors::actor_system::{
-    ActorSystem, ActorSystemConfig, HubParts, Incarnation, MembershipRules, assemble,
+    ActorSystem, ActorSystemConfig, Basics, HubParts, Incarnation, assemble,
 };
 use castd_actors::apply_loop::ApplyLoop;
 use castd_actors::checkpointer::Checkpointer;
 use castd_actors::cluster_monitor::{ClusterMonitor, MonitorSettings};
 use castd_actors::compactor::{AutoCompaction, Compactor, ScrubPace};
-use castd_actors::framework::{Clock, FatalReport, Published, Runtime};
+use castd_actors::framework::{Clock, FatalReport, Published};
 use castd_actors::lease_manager::LeaseManager;
 use castd_actors::messages::budgets::Budgets;
 use castd_actors::messages::exit::{Exit, ExitReceiver};
 use castd_actors::mvcc::{CheckpointPolicy, Mvcc};
 use castd_actors::peer_transport::PeerParts;
 use castd_actors::raft_node::RaftNode;
-use castd_actors::storage_monitor::{StorageMonitor, StorageSettings};
+use castd_actors::storage_monitor::StorageMonitor;
 use castd_actors::wal_writer::WalWriter;
 use castd_actors::watch_hub::WatchHub;
 use castd_storage::auth::Access;
@@ -192,10 +193,9 @@ impl Process {
             seed,
             clock: Clock::manual(Arc::clone(&clock_ms)),
         };
-        let actors_config = actor_system_config(config, Arc::clone(&exit_reason));
-        let mut assembled =
-            assemble(opened, &actors_config, &run).map_err(|error| error.to_string())?;
-        let runtime = Runtime { clock: run.clock, fatal: actors_config.fatal };
+        let actors_config = actor_system_config(config, &opened, run, Arc::clone(&exit_reason));
+        let mut assembled = assemble(opened, &actors_config).map_err(|error| error.to_string())?;
+        let runtime = actors_config.runtime;
         let mut process = Self {
             incarnation,
             actors: assembled.actors,
@@ -319,43 +319,45 @@ async fn begin_checks(actors: ActorSystem, has_initial_check: bool) -> TaskOutpu
 fn watch_hub(parts: HubParts) -> WatchHub {
     let HubParts { settings, edges, metrics, shards } = parts;
     let inboxes = shards.into_iter().next().expect("a hub has a shard");
-    WatchHub::new(0, settings, edges, WATCH_PROGRESS, inboxes, metrics)
+    WatchHub::new(0, settings, edges, inboxes, metrics)
 }
 
 fn actor_system_config(
     config: &MemberConfig,
+    opened: &Opened,
+    incarnation: Incarnation,
     exit_reason: Arc<Mutex<Option<ExitReason>>>,
 ) -> ActorSystemConfig {
     let fatal: FatalReport = Arc::new(move |actor, failure| {
         exit_reason.lock().get_or_insert((actor.to_owned(), failure.reason));
         std::panic::resume_unwind(Box::new(ProcessExit));
     });
-    ActorSystemConfig {
+    let basics = Basics {
         heartbeat: HEARTBEAT,
         election: ELECTION,
-        pre_vote: config.pre_vote,
         serves_as_learner: config.serves_as_learner,
-        rules: MembershipRules { strict: true, max_learners: 1 },
-        snapshot_count: config.snapshot_count,
-        catchup_entries: config.snapshot_count / 2,
         budgets: Published::new(config.budgets),
-        checkpoint_policy: config.checkpoint_policy,
-        compaction: config.compaction,
-        scrub: ScrubPace { records: config.scrub_records, pause: Duration::from_millis(10) },
-        monitor: MonitorSettings {
-            newest_hashes_interval: (config.checks == HashChecks::All).then_some(HASH_INTERVAL),
-            downgrade_interval: Some(HASH_INTERVAL),
-            // No member runs etcd, but after each start the stores are compared as if one had.
-            is_taken_over: true,
-            ..MonitorSettings::default()
-        },
-        watch_progress: WATCH_PROGRESS,
-        watch_fragment_bytes: config.fragment_bytes,
-        storage: StorageSettings {
-            inspection_interval: Some(INSPECTION_INTERVAL),
-            ..StorageSettings::default()
-        },
-        fatal,
-        ..ActorSystemConfig::for_tests()
-    }
+        incarnation,
+        ..Basics::default()
+    };
+    let mut actors = ActorSystemConfig::new(opened, basics);
+    actors.raft.pre_vote = config.pre_vote;
+    actors.raft.snapshot_count = config.snapshot_count;
+    actors.raft.catchup_entries = config.snapshot_count / 2;
+    actors.mvcc.checkpoint_policy = config.checkpoint_policy;
+    actors.compactor.auto_compaction = config.compaction;
+    actors.compactor.pace =
+        ScrubPace { records: config.scrub_records, pause: Duration::from_millis(10) };
+    actors.monitor = MonitorSettings {
+        newest_hashes_interval: (config.checks == HashChecks::All).then_some(HASH_INTERVAL),
+        downgrade_interval: Some(HASH_INTERVAL),
+        // No member runs etcd, but after each start the stores are compared as if one had.
+        is_taken_over: true,
+        ..MonitorSettings::default()
+    };
+    actors.hub.progress_interval = WATCH_PROGRESS;
+    actors.hub.fragment_bytes = config.fragment_bytes;
+    actors.storage.inspection_interval = Some(INSPECTION_INTERVAL);
+    actors.runtime.fatal = fatal;
+    actors
 }
