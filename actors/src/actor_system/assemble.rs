@@ -11,13 +11,13 @@ use castd_storage::cluster_version::Version;
 use castd_storage::v2::V2Store;
 use tokio::sync::Semaphore;
 
+use super::ActorSystem;
 use super::config::ActorSystemConfig;
+use super::data_dir::Opened;
 use super::handle::{PublishedState, Shared};
 use super::leases::KEEP_ALIVES_MAX;
 use super::mailboxes::{MVCC_QUERIES_MAX, mailboxes};
 use super::promotion_metrics::PromotionMetrics;
-use crate::actor_system::ActorSystem;
-use crate::actor_system::data_dir::Opened;
 use crate::apply_loop::{ApplyCore, ApplyEdges, ApplyLoop};
 use crate::checkpointer::{CheckpointEdges, CheckpointMetrics, Checkpointer};
 use crate::cluster_monitor::{ClusterMonitor, MonitorEdges, MonitorMetrics};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use castd_storage::Error;
 use castd_storage::pinned::DirFault;
 
-use crate::actor_system::ActorSystem;
+use super::ActorSystem;
 use crate::framework::run_blocking;
 use crate::messages::mvcc::MvccMessage;
 use crate::messages::reply::QueryReply;

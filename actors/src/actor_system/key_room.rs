@@ -6,7 +6,7 @@ use castd_storage::cluster::quorum;
 use castd_storage::mvcc::View;
 use smallvec::SmallVec;
 
-use crate::actor_system::ActorSystem;
+use super::ActorSystem;
 
 /// The memory that keys may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

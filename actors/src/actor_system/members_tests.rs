@@ -9,9 +9,9 @@ use castd_storage::wal::Identity;
 use castd_storage::{ClusterId, Error, MemberId};
 use futures_util::FutureExt;
 
+use super::data_dir::InitialState;
+use super::data_dir::sim::open;
 use super::{ActorSystemConfig, Assembled, Basics, assemble};
-use crate::actor_system::data_dir::InitialState;
-use crate::actor_system::data_dir::sim::open;
 use crate::framework::{Driver, Runtime};
 
 const MEMBER: MemberId = MemberId::new(7);

@@ -4,7 +4,7 @@ use castd_proto::castdpb::answer;
 use castd_storage::mvcc::HashKv;
 use castd_storage::{Error, EtcdVersion, MemberId};
 
-use crate::actor_system::ActorSystem;
+use super::ActorSystem;
 use crate::messages::cluster_monitor::{MonitorMessage, MonitorStatus, Quarantine};
 
 impl ActorSystem {

@@ -7,7 +7,7 @@ use castd_storage::{Error, EtcdVersion, MemberId};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use crate::actor_system::ActorSystem;
+use super::ActorSystem;
 use crate::messages::cluster_monitor::Quarantine;
 use crate::peer_transport::QuestionHandler;
 

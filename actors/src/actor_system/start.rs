@@ -6,10 +6,10 @@ use std::thread::JoinHandle;
 
 use actix::ArbiterHandle;
 
+use super::ActorSystem;
 use super::assemble::{HubParts, StartError, assemble};
 use super::config::ActorSystemConfig;
-use crate::actor_system::ActorSystem;
-use crate::actor_system::data_dir::Opened;
+use super::data_dir::Opened;
 use crate::framework::{Arbiters, ThreadMailbox};
 use crate::messages::checkpointer::CheckpointMessage;
 use crate::messages::exit::ExitReceiver;

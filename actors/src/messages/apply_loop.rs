@@ -16,8 +16,8 @@ use castd_storage::snapshot::ReceivedSnapshot;
 use castd_storage::{LogIndex, Term};
 use raft::eraftpb::Entry;
 
+use super::reply::Reply;
 use crate::framework::Clock;
-use crate::messages::reply::Reply;
 
 /// Number of shards in the table of tokens. The table is copied on write. Sharding keeps a login
 /// cheap: it copies one shard and the list of shards, instead of all tokens.

@@ -15,8 +15,8 @@ use castd_storage::mvcc::{HashKv, ReadError, View};
 use prometheus::IntCounter;
 use tokio::sync::oneshot;
 
+use super::storage_monitor::DamageReporter;
 use crate::framework::{Published, run_blocking};
-use crate::messages::storage_monitor::DamageReporter;
 
 /// In a request for a hash, this revision stands for the newest revision of the store.
 pub(crate) const NEWEST_REVISION: i64 = 0;

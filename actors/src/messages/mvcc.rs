@@ -21,9 +21,9 @@ use castd_storage::snapshot::Export;
 use castd_storage::{Error, LogIndex, Term};
 use tokio::sync::Semaphore;
 
+use super::apply_loop::Install;
+use super::reply::{QueryReply, Reply};
 use crate::framework::ThreadMailbox;
-use crate::messages::apply_loop::Install;
-use crate::messages::reply::{QueryReply, Reply};
 
 /// A message to Mvcc.
 #[derive(Debug)]

@@ -32,9 +32,8 @@ pub enum PeerMessage {
     Members(Arc<ClusterState>),
     /// Sends a request, such as a lease renewal, to another member.
     ///
-    /// `reply` always gets a result, at the latest after
-    /// the request timeout. Only a hash request to a peer that runs
-    /// etcd may take longer. If the member does not answer, the result is:
+    /// `reply` always gets a result, at the latest after the request timeout. Only a hash request to
+    /// a peer that runs etcd may take longer. If the member does not answer, the result is:
     ///
     /// - [`Error::NoLeader`] if the request was never sent;
     /// - [`Error::Timeout`] if the member may have handled the request.

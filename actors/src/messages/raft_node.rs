@@ -9,7 +9,7 @@
 //! | `TransferLeader`, `Progress`, `WriteCommit` | the services, and the stop. StorageMonitor also transfers | the request fails |
 //! | `SetQuarantined` | ClusterMonitor | its next tick sends it again |
 //! | `SetDirectoryLost` | StorageMonitor | its next inspection sends it again |
-//! | [`RaftInbound`]: `Step`, `Snapshot` | PeerTransport's service | the service stops reading from the peer |
+//! | [`RaftInbound`]: `Step`, `Snapshot` | PeerTransport's service | the service stops reading from the peer. In etcd's protocol, it drops the message after a tick |
 //! | `Connected`, `Disconnected`, `Gone`, `EtcdPeers`, `SnapshotSent` | PeerTransport | the message waits for room |
 //! | `Unreachable` | PeerTransport | the next lost message sends it again |
 //! | [`RaftCompletion`]: `Persisted` | WalWriter | never full: see [`APPEND_WINDOW`] |
@@ -26,14 +26,14 @@ use castd_storage::{Error, LogIndex, MemberId, Term};
 use raft::eraftpb::{ConfChange, Message};
 use tokio::sync::oneshot;
 
+use super::reply::Reply;
 use crate::framework::Published;
-use crate::messages::reply::Reply;
 
 /// Maximum number of appends that were sent to WalWriter and are not durable yet.
-pub(crate) const APPEND_WINDOW: usize = 64;
+pub const APPEND_WINDOW: usize = 64;
 
 /// Maximum number of batches that were sent to ApplyLoop and are not applied yet.
-pub(crate) const COMMIT_WINDOW: usize = 64;
+pub const COMMIT_WINDOW: usize = 64;
 
 /// Maximum number of committed entries that may wait to be applied. Above this number, client
 /// requests are refused, as in etcd.

@@ -9,7 +9,7 @@
 use castd_storage::LogIndex;
 use castd_storage::wal::{Append, SnapshotMarker};
 
-use crate::messages::reply::QueryReply;
+use super::reply::QueryReply;
 
 /// A message to WalWriter.
 #[derive(Debug)]
