@@ -9,7 +9,7 @@
 //! **Sends** requests for the peers' versions and hashes to PeerTransport, and tells RaftNode
 //! whether this member is quarantined. Proposes the cluster version, the end of a downgrade, the
 //! CORRUPT alarm, and the `PeerRules`, which make castd apply entries as its etcd peers do.
-//! Publishes [`MonitorStatus`].
+//! Publishes [`MonitorStatus`](crate::messages::cluster_monitor::MonitorStatus).
 //!
 //! **Never** changes the store, and never delays a request.
 //!

@@ -17,7 +17,7 @@
 //!
 //! Sends the raft messages of other members to RaftNode. These messages arrive through
 //! [`PeerService`], the gRPC service that members call. If RaftNode is slow, the sending members
-//! are blocked. Publishes in [`PeerStatus`] which members are reachable, as decided by the module
+//! are blocked. Publishes in [`PeerStatus`](crate::messages::peer_transport::PeerStatus) which members are reachable, as decided by the module
 //! `reachability`, and sends RaftNode each change.
 //!
 //! All lanes connect by the same rules (see `connect`). A lane uses one of these connections:

@@ -4,7 +4,7 @@
 //! read requests, raft messages from peers, changes of connections, ticks, and *completions*. A completion reports that the
 //! WAL has made appends durable, that Mvcc has applied entries, or that a checkpoint was written.
 //! Sends appends to WalWriter, committed entries to ApplyLoop and messages to PeerTransport, and
-//! publishes [`RaftStatus`].
+//! publishes [`RaftStatus`](crate::messages::raft_node::RaftStatus).
 //!
 //! Never does I/O, and never waits. A *window* limits how many appends may be outstanding at
 //! WalWriter, and another window does the same for committed entries at ApplyLoop. While a window

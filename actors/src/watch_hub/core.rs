@@ -42,7 +42,7 @@ pub struct HubSettings {
     pub fragment_bytes: usize,
     /// If the events of one revision exceed this size in total, the hub does not read and encode
     /// them itself. The stream reads them from the store while it sends them; see
-    /// [`DeferredEvents`](super::DeferredEvents).
+    /// [`DeferredEvents`](crate::messages::watch_hub::DeferredEvents).
     pub response_bytes_max: usize,
     /// Maximum total size of a shard's event logs, which hold the recent events of each watched
     /// range in memory.

@@ -31,12 +31,12 @@
 //! fallen far behind.
 //!
 //! Memory per stream is bounded, even if the client is slow. A stream buffers at most
-//! [`STREAM_CAPACITY_CHUNKS`] chunks, the result of one read of events, and the responses to a
+//! [`STREAM_CAPACITY_CHUNKS`](crate::messages::watch_hub::STREAM_CAPACITY_CHUNKS) chunks, the result of one read of events, and the responses to a
 //! bounded number of requests. A chunk exceeds its usual size only if it contains an oversized
 //! response. After such a chunk, the shard sends nothing to the stream until the channel is empty.
 //!
 //! The events and chunks of all streams count in one [budget](crate::framework::UnsentBytes). While it is full,
-//! chunks are small, and a large revision is only named: see [`DeferredEvents`].
+//! chunks are small, and a large revision is only named: see [`DeferredEvents`](crate::messages::watch_hub::DeferredEvents).
 
 mod actor;
 mod core;

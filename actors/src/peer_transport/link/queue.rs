@@ -1,4 +1,4 @@
-//! Sorts the raft messages for one peer into three classes ([`Lane`]), and provides a bounded queue
+//! Sorts the raft messages for one peer into three classes ([`Lane`](crate::messages::peer_transport::Lane)), and provides a bounded queue
 //! for a lane's messages.
 
 use std::sync::Arc;
