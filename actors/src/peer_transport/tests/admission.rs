@@ -18,7 +18,7 @@ async fn calls_from_another_cluster_are_refused() {
     let notice = b.wait_for_notice(|notice| matches!(notice, Notice::CallRefused { .. })).await;
     let refusal = Refusal::ClusterMismatch;
     assert_eq!(notice, Notice::CallRefused { from: A, cluster_id: OTHER_CLUSTER_ID, refusal });
-    assert!(futures_util::poll!(b.inbound.next()).is_pending(), "raft does not receive anything");
+    assert!(!b.has_inbound(), "raft does not receive anything");
     a.flush().await;
     assert!(a.status.get().active_since.is_empty() && !a.status.get().removed);
 }
@@ -62,10 +62,7 @@ async fn removed_member_is_refused_on_its_open_stream() {
     assert_eq!(notice, Notice::Refused { peer: B, refusal: Refusal::Removed });
     a.flush().await;
     assert!(a.status.get().removed);
-    assert!(
-        futures_util::poll!(b.inbound.next()).is_pending(),
-        "raft does not receive the message"
-    );
+    assert!(!b.has_inbound(), "raft does not receive the message");
 }
 
 /// The last message to a removed member tells it that its removal is committed, so that message

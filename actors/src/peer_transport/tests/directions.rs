@@ -1,7 +1,6 @@
 //! Tests of links that are blocked in one or both directions.
 
 use castd_proto::castdpb::question;
-use futures_util::FutureExt;
 
 use super::relay::Mode;
 use super::*;
@@ -114,13 +113,10 @@ async fn changes_of_a_connection_wait_for_room_in_the_mailbox_of_raft() {
     to_a.set(Mode::Open);
     a.wait_connected().await;
     a.flush().await;
-    for _ in 0..3 {
-        let batch = with_timeout(a.inbound.next()).await.unwrap();
-        if batch.iter().any(|event| matches!(event, RaftInbound::Connected(B))) {
-            return;
-        }
-        // Under a flood of raft messages, the mailbox is full again at once.
-        while a.raft.try_send(RaftInbound::Step(Vec::new())).is_ok() {}
-    }
-    panic!("raft has not heard of the connection");
+    a.inbound.try_take().unwrap();
+    // Under a flood of raft messages, the mailbox is full again at once.
+    while a.raft.try_send(RaftInbound::Step(Vec::new())).is_ok() {}
+    a.flush().await;
+    let batch = a.inbound.try_take().unwrap();
+    assert!(batch.iter().any(|event| matches!(event, RaftInbound::Connected(B))));
 }

@@ -124,7 +124,7 @@ async fn full_queue_drops_messages_and_reports_once_per_tick() {
     assert!(matches!(a.next_inbound().await, RaftInbound::Unreachable(B)));
     // Losses are reported once per tick, and a tick lasts an hour here, so no second report
     // follows.
-    assert!(futures_util::poll!(a.inbound.next()).is_pending() && a.queued.is_empty());
+    assert!(!a.has_inbound());
 }
 
 #[actix::test]

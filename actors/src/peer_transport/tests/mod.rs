@@ -29,8 +29,8 @@ use castd_storage::mvcc::{Store, View};
 use castd_storage::snapshot::Export;
 use castd_storage::wal::Identity;
 use castd_storage::{ClusterId, Error, LogIndex, MemberId, Term};
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, StreamExt};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
@@ -236,6 +236,11 @@ impl TestMember {
             self.queued
                 .extend(with_timeout(self.inbound.next()).await.expect("the service is running"));
         }
+    }
+
+    /// Whether [`Self::next_inbound`] would return at once.
+    fn has_inbound(&mut self) -> bool {
+        self.next_inbound().now_or_never().is_some()
     }
 
     /// Discards all messages to raft until the future is dropped.

@@ -73,10 +73,7 @@ async fn snapshot_arrives_complete_within_the_rate_limit() {
     };
     let elapsed = start.elapsed();
     assert!(elapsed >= Duration::from_millis(700), "2 MiB at 2 MiB/s in {elapsed:?}");
-    assert!(
-        futures_util::poll!(a.inbound.next()).is_pending(),
-        "there is no report before the install"
-    );
+    assert!(!a.has_inbound(), "there is no report before the install");
     drop(hold);
     assert!(snapshot_result(&mut a).await);
     let metadata = message.get_snapshot().get_metadata();
@@ -87,7 +84,7 @@ async fn snapshot_arrives_complete_within_the_rate_limit() {
     assert_eq!(a.metric("etcd_network_snapshot_send_success"), 1);
     assert_eq!(b.metric("etcd_network_snapshot_receive_success"), 1);
     assert_eq!(a.metric("etcd_network_snapshot_send_inflights_total"), 0);
-    assert!(futures_util::poll!(a.inbound.next()).is_pending(), "there is a single report");
+    assert!(!a.has_inbound(), "there is a single report");
 }
 
 #[actix::test]
@@ -194,7 +191,7 @@ async fn snapshots_that_are_not_sent_are_reported_as_failed() {
     ];
     assert_eq!((first, rest), (false, [false; 3]));
     a.flush().await;
-    assert!(futures_util::poll!(a.inbound.next()).is_pending() && a.queued.is_empty());
+    assert!(!a.has_inbound());
 }
 
 #[actix::test]
@@ -238,7 +235,7 @@ async fn invalid_snapshots_are_refused_and_valid_ones_received_one_at_a_time() {
     let RaftInbound::Snapshot { hold, .. } = b.next_inbound().await else {
         panic!("not a snapshot")
     };
-    assert!(futures_util::poll!(b.inbound.next()).is_pending(), "the second waits for the first");
+    assert!(!b.has_inbound(), "the second waits for the first");
     drop(hold);
     let RaftInbound::Snapshot { hold, .. } = b.next_inbound().await else {
         panic!("not a snapshot")
