@@ -2,11 +2,12 @@
 
 use castd_sim::{Profile, SECOND, Settings, run};
 
-/// Runs worlds until they have had all that is expected, or with `CASTD_FULL=1` all 16. None may have a problem.
+/// Runs worlds until they have had all that is expected, and with `CASTD_FULL=1` at least 16. None may
+/// have a problem. Each change of the actors changes the worlds, so rare states need room in the seeds.
 fn assert_all(profile: Profile, expected: &[&str]) {
     let is_full = std::env::var("CASTD_FULL").is_ok_and(|value| value == "1");
     let mut missing = expected.to_vec();
-    for seed in 0..16 {
+    for seed in 0..100 {
         let settings = Settings {
             span: 8 * SECOND,
             has_lasting_faults: false,
@@ -15,7 +16,7 @@ fn assert_all(profile: Profile, expected: &[&str]) {
         let outcome = run(&settings);
         assert!(outcome.problems.is_empty(), "seed {seed}, {profile}: {:?}", outcome.problems);
         missing.retain(|name| !outcome.counts.contains_key(*name));
-        if missing.is_empty() && !is_full {
+        if missing.is_empty() && (!is_full || seed >= 15) {
             break;
         }
     }
