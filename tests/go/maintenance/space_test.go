@@ -122,8 +122,10 @@ func TestDefragmentOnATightDiskFailsAndTheMemberGoesOn(t *testing.T) {
 		_, err := c.Put(ctx, fmt.Sprint(i*min(i%4, 1)), strings.Repeat("v", 50_000))
 		harness.Fatal(t, err)
 	}
-	waitForBlockFiles(t, dir, 60<<20, 100<<20)
-	_, err := c.Compact(ctx, puts+1, clientv3.WithCompactPhysical())
+	// This saves all values.
+	_, err := c.Defragment(ctx, s.Addr)
+	harness.Fatal(t, err)
+	_, err = c.Compact(ctx, puts+1, clientv3.WithCompactPhysical())
 	harness.Fatal(t, err)
 	var disk syscall.Statfs_t
 	harness.Fatal(t, syscall.Statfs(dir, &disk))
@@ -147,6 +149,11 @@ func TestDeletedDataLeavesATightDisk(t *testing.T) {
 	for i := range 1500 {
 		_, err := c.Put(ctx, fmt.Sprint("k", i), strings.Repeat("v", 50_000))
 		harness.Fatal(t, err)
+		// This saves most values, so that no later checkpoint is too large for the disk.
+		if i == 1350 {
+			_, err = c.Defragment(ctx, s.Addr)
+			harness.Fatal(t, err)
+		}
 	}
 	// These share a block, whose rewrite needs the room that the deleted values free.
 	_, err := c.Txn(ctx).Then(clientv3.OpPut("live", "v"), clientv3.OpPut("k", "v")).Commit()
