@@ -33,14 +33,6 @@ impl ActorSystem {
         if self.raft_status().is_directory_lost {
             return Err(Error::DirectoryLost);
         }
-        match self.rewrite_blocks().await {
-            // The files that the first pass has removed may have made room for the other blocks.
-            Err(Error::NoRoomToDefragment) => self.rewrite_blocks().await,
-            outcome => outcome,
-        }
-    }
-
-    async fn rewrite_blocks(&self) -> Result<(), Error> {
         self.shared.mvcc.ask(|begun| MvccMessage::Defragment { begun }).await?;
         // Each `Scrub` message makes Mvcc do one short step of the rewrite.
         let next_step = |progress| MvccMessage::Scrub { records: DEFRAGMENT_RECORDS, progress };

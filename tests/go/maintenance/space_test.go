@@ -155,7 +155,7 @@ func TestDeletedDataLeavesATightDisk(t *testing.T) {
 			harness.Fatal(t, err)
 		}
 	}
-	// These share a block, whose rewrite needs the room that the deleted values free.
+	// A live and a deleted value share an unsaved block, whose rewrite needs no room.
 	_, err := c.Txn(ctx).Then(clientv3.OpPut("live", "v"), clientv3.OpPut("k", "v")).Commit()
 	harness.Fatal(t, err)
 	waitForBlockFiles(t, dir, 60<<20, 100<<20)

@@ -277,7 +277,7 @@ impl Compaction {
         let mut processed = 0;
         while processed < records_max {
             // On a full disk, do not wait for a checkpoint, because it may never come. Only blocks
-            // without live records are processed then, and they add no unsaved bytes.
+            // that need no room are processed then, and they add no unsaved bytes.
             let must_wait_for_checkpoint =
                 log.unsaved_bytes() >= unsaved_bytes_max && room_bytes > 0;
             if must_wait_for_checkpoint {
@@ -286,15 +286,16 @@ impl Compaction {
             let Some(first) = self.rewrites.pop_first() else { break };
             let run = self.blocks_to_merge(log, first);
             // If the disk has no room for all these blocks, try the first block alone. That block
-            // needs no room at all if it has no live records.
+            // needs no room at all if it is unsaved, or has no live records.
             let first_block_only = &run[..run.len().min(1)];
             let candidates = [&run[..], first_block_only];
-            let Some(run) = candidates.into_iter().find(|run| room_bytes >= live_size(run)) else {
+            let Some(run) = candidates.into_iter().find(|run| room_bytes >= rewrite_bytes(run))
+            else {
                 self.has_lacked_room = true;
                 processed += 1;
                 continue;
             };
-            room_bytes -= live_size(run);
+            room_bytes -= rewrite_bytes(run);
             // With this cost, `READS_PER_STEP` disk reads use up the whole step.
             let read_cost = records_max.div_ceil(READS_PER_STEP);
             let cost = match self.rewrite_run(log, first, run, read_cost) {
@@ -366,7 +367,9 @@ impl Compaction {
     }
 }
 
-/// Total size of the live records of `blocks`, in bytes.
-fn live_size(blocks: &[LogBlock]) -> u64 {
-    blocks.iter().map(|entry| entry.live_bytes() as u64).sum()
+/// The disk space that a rewrite of `blocks` takes. An unsaved block takes none, because the next
+/// checkpoint writes its smaller copy instead.
+fn rewrite_bytes(blocks: &[LogBlock]) -> u64 {
+    let saved = blocks.iter().filter(|entry| entry.block.place().is_some());
+    saved.map(|entry| entry.live_bytes() as u64).sum()
 }
