@@ -220,11 +220,23 @@ func TestQuietWatcherMissesNoEventWhenTheClusterGoesBackBehindACatchUp(t *testin
 		return nil
 	})
 	member.Kill(t)
-	writer := harness.StartReferenceAt(t, member).Client(t)
-	put(t, writer, "k", "first")
-	put(t, writer, "k", "second")
-	// If the live watch has learnt the revision too, the proxy may notice that the cluster went back.
-	if got := <-responses; got.CompactRevision == 0 {
-		harness.Equal(t, "value", string(got.Events[0].Kv.Value), "first")
+	emptied := harness.StartReferenceAt(t, member)
+	// The writes wait for the proxy. Behind them, no client could tell that the cluster went back.
+	hasNoticed := false
+	harness.Eventually(t, timeout, "the proxy notices that the cluster went back, or watches again", func() error {
+		select {
+		case got := <-responses:
+			harness.Equal(t, "is compacted", got.CompactRevision > 0, true)
+			hasNoticed = true
+		default:
+			if emptied.Metric(t, watchStreams) == 0 {
+				return harness.ErrNotYet
+			}
+		}
+		return nil
+	})
+	if !hasNoticed {
+		put(t, emptied.Client(t), "k", "first")
+		wantEvent(t, responses, "first")
 	}
 }
