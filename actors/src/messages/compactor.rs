@@ -24,7 +24,7 @@ pub(crate) const NEWEST_REVISION: i64 = 0;
 /// Messages to Compactor.
 #[derive(Debug)]
 pub enum CompactorMessage {
-    /// A compaction was applied, so start to free its obsolete records. This message can safely be
+    /// A compaction or a defragmentation has left blocks to free or rewrite. This message can safely be
     /// dropped when the mailbox is full, because a message of any other kind also starts that work.
     Compacted,
     /// Hash the store's history as it was before a compaction. If this message is dropped, it is

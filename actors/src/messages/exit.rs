@@ -1,7 +1,8 @@
 //! The one way in which actors end their member.
 //!
 //! An actor sends an [`Exit`], and the member's main task receives it. Only a panic
-//! [ends the process directly](crate::framework::fail_stop).
+//! [ends the process directly](crate::framework::fail_stop). If the channel is full, the exit is
+//! dropped, because the member is ending already.
 //!
 //! | exit | sent by |
 //! |---|---|

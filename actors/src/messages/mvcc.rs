@@ -1,13 +1,14 @@
 //! The messages to Mvcc. It publishes the [`View`](castd_storage::mvcc::View), which serves all reads.
 //!
-//! Each sender limits its unanswered messages, so the mailbox is never full.
+//! Each sender limits its unanswered messages, so the mailbox is never full. Only ApplyLoop relies on
+//! that: a query would fail, and Compactor would try again.
 //!
 //! | message | sent by | limit |
 //! |---|---|---|
 //! | `Apply`, `Install` | ApplyLoop | [`COMMIT_WINDOW`](super::raft_node::COMMIT_WINDOW) batches, and one snapshot |
 //! | `Scrub`, `Defragment` | Compactor | one of each |
 //! | `CheckpointWritten` | Checkpointer | one |
-//! | `LeaseKeys`, `CheckLeases`, `Export`, `Scrub`, `Defragment` | the services and PeerTransport, through a [`MvccHandle`] | the handle's permits. Further queries wait |
+//! | `LeaseKeys`, `CheckLeases`, `Export`, `Scrub`, `Defragment` | the services, the task that answers a peer, and PeerTransport, through a [`MvccHandle`] | the handle's permits. Further queries wait |
 //! | `Settle` | a defragmentation | one |
 //! | `Stop`, `StopCleanly` | the stop | one |
 

@@ -1,6 +1,7 @@
 //! The reply channels of proposals and of queries.
 //!
 //! A [`Reply`] travels with its proposal through RaftNode and ApplyLoop to Mvcc, which answers it.
+//! RaftNode answers a proposal that fails before its commit.
 
 use std::fmt;
 use std::sync::Arc;
@@ -163,7 +164,7 @@ impl ReplyBatch {
 }
 
 /// The reply channel of a query, together with the permit that counts the query as pending. The
-/// permit is held until Mvcc has handled the query, even if the caller stops waiting earlier.
+/// permit is held until the actor has handled the query, even if the caller stops waiting earlier.
 #[derive(Debug)]
 pub struct QueryReply<T> {
     sender: oneshot::Sender<T>,

@@ -2,7 +2,8 @@
 //!
 //! | message | sent by | when the mailbox is full |
 //! |---|---|---|
-//! | `Append`, `Snapshot`, `Release` | RaftNode | never full: see [`APPEND_WINDOW`](super::raft_node::APPEND_WINDOW) |
+//! | `Append`, `Snapshot` | RaftNode | never full: see [`APPEND_WINDOW`](super::raft_node::APPEND_WINDOW). One snapshot is installed at a time |
+//! | `Release` | RaftNode, after each checkpoint | RaftNode panics. As many releases fit as appends |
 //! | `Settle` | a defragmentation, one at a time | never full |
 //! | `Stop` | the stop | never full |
 
