@@ -8,9 +8,8 @@
 //!
 //! **Sends** proposals for alarms and, on the leader, for compactions. Asks Mvcc to scrub in small
 //! steps with pauses between them, so that clients notice no delay. Also asks Mvcc to defragment,
-//! and reports damage to StorageMonitor. Publishes a hash of the history
-//! as it was before each compaction. ClusterMonitor compares these hashes with the hashes of the
-//! other members.
+//! and reports damaged values to StorageMonitor. Publishes a hash of the history as it was before
+//! each compaction. ClusterMonitor compares these hashes with the hashes of the other members.
 //!
 //! **Never** changes the store itself, and never waits for room in a mailbox.
 

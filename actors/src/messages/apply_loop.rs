@@ -4,7 +4,7 @@
 //! | message | sent by | when the mailbox is full |
 //! |---|---|---|
 //! | [`ApplyMessage`]: `Committed`, `Install` | RaftNode | never full: see [`COMMIT_WINDOW`](super::raft_node::COMMIT_WINDOW). One snapshot is installed at a time |
-//! | `RevokeTokens` | the start, once | never full |
+//! | `RevokeTokens` | the member's startup, once | never full |
 //! | [`TokenUse`], in a mailbox of its own | a request with a simple token | the request waits |
 
 use std::collections::HashMap;

@@ -3,7 +3,7 @@
 //! | message | sent by | when the mailbox is full |
 //! |---|---|---|
 //! | `Write` | Mvcc | the checkpoint stays due, and Mvcc asks again after the running checkpoint |
-//! | `Stop` | the stop | the sender waits |
+//! | `Stop` | the member's shutdown | the sender waits |
 
 use castd_storage::checkpoint::CheckpointJob;
 

@@ -3,7 +3,7 @@
 //!
 //! | message | sent by |
 //! |---|---|
-//! | `Begin` | the start, once |
+//! | `Begin` | the member's startup, once |
 //! | `PeerVersions` | the services |
 
 use castd_proto::castdpb::answer;

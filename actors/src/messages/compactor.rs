@@ -24,8 +24,8 @@ pub(crate) const NEWEST_REVISION: i64 = 0;
 /// Messages to Compactor.
 #[derive(Debug)]
 pub enum CompactorMessage {
-    /// A compaction or a defragmentation has left blocks to free or rewrite. This message can safely be
-    /// dropped when the mailbox is full, because a message of any other kind also starts that work.
+    /// A compaction or a defragmentation has left obsolete records to free. This message can be
+    /// dropped when the mailbox is full, because any other message also starts that work.
     Compacted,
     /// Hash the store's history as it was before a compaction. If this message is dropped, it is
     /// not sent again. This member then has no hash of that compaction to compare with the other

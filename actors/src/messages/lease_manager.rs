@@ -4,8 +4,8 @@
 //! |---|---|
 //! | `Changed`, `TermApplied`, `Reset` | Mvcc |
 //! | `KeepAlive`, `List`, `GrantedTo`, `Count` | the services |
-//! | `ForwardedKeepAlives` | the task that answers a follower |
-//! | `TimeToLive` | the services, and the task that answers a follower |
+//! | `ForwardedKeepAlives` | the handler of a follower's request |
+//! | `TimeToLive` | the services, and the handler of a follower's request |
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

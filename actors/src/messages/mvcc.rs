@@ -1,16 +1,16 @@
 //! The messages to Mvcc. It publishes the [`View`](castd_storage::mvcc::View), which serves all reads.
 //!
-//! Each sender limits its unanswered messages, so the mailbox is never full. Only ApplyLoop relies on
-//! that: a query would fail, and Compactor would try again.
+//! Each sender limits its unanswered messages, so the mailbox is never full. If it were, ApplyLoop
+//! would panic, a query would fail, Compactor would try again, and the other senders would wait.
 //!
 //! | message | sent by | limit |
 //! |---|---|---|
 //! | `Apply`, `Install` | ApplyLoop | [`COMMIT_WINDOW`](super::raft_node::COMMIT_WINDOW) batches, and one snapshot |
 //! | `Scrub`, `Defragment` | Compactor | one of each |
 //! | `CheckpointWritten` | Checkpointer | one |
-//! | `LeaseKeys`, `CheckLeases`, `Export`, `Scrub`, `Defragment` | the services, the task that answers a peer, and PeerTransport, through a [`MvccHandle`] | the handle's permits. Further queries wait |
+//! | `LeaseKeys`, `CheckLeases`, `Export`, `Scrub`, `Defragment` | the services, the handler of a peer's request, and PeerTransport, through a [`MvccHandle`] | the handle's permits. Further queries wait |
 //! | `Settle` | a defragmentation | one |
-//! | `Stop`, `StopCleanly` | the stop | one |
+//! | `Stop`, `StopCleanly` | the member's shutdown | one |
 
 use std::sync::Arc;
 

@@ -3,7 +3,7 @@
 //! | message | sent by | when the mailbox is full |
 //! |---|---|---|
 //! | `Send` | RaftNode | the raft messages are dropped, and raft sends them again |
-//! | `Members` | the start, and then ApplyLoop | ApplyLoop sends the newest members once there is room |
+//! | `Members` | the member's startup, and then ApplyLoop | ApplyLoop sends the newest members once there is room |
 //! | `Ask` | LeaseManager, ClusterMonitor, and the services | the question fails with `TooManyRequests` |
 
 use std::collections::BTreeMap;

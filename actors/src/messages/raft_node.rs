@@ -6,10 +6,10 @@
 //! |---|---|---|
 //! | [`RaftMessage`]: `Propose`, `ChangeMembers`, `ReadIndex` | a [`Proposer`](super::proposer::Proposer), and the read batches of the network threads | the request fails with `TooManyRequests` |
 //! | `ConfirmLeader`, `ReadIndex` | LeaseManager | it asks again after a pause |
-//! | `TransferLeader`, `Progress`, `WriteCommit` | the services, the task that answers a peer, and the stop. StorageMonitor also transfers | the request fails, and is not repeated |
+//! | `TransferLeader`, `Progress`, `WriteCommit` | the services, the handler of a peer's request, and the member's shutdown. StorageMonitor also sends `TransferLeader` | the request fails, and is not repeated |
 //! | `SetQuarantined` | ClusterMonitor | its next tick sends it again |
 //! | `SetDirectoryLost` | StorageMonitor | its next inspection sends it again |
-//! | [`RaftInbound`]: `Step`, `Snapshot` | PeerTransport's service | the service stops reading from the peer. In etcd's protocol it then drops the message, for an etcd after one tick |
+//! | [`RaftInbound`]: `Step`, `Snapshot` | PeerTransport's service | the service stops reading from the peer. Over rafthttp, it drops the message after a timeout, which is one tick if the peer runs etcd |
 //! | `Connected`, `Disconnected`, `Gone`, `EtcdPeers`, `SnapshotSent` | PeerTransport | the message waits for room |
 //! | `Unreachable` | PeerTransport | the next lost message sends it again |
 //! | [`RaftCompletion`]: `Persisted` | WalWriter | never full: see [`APPEND_WINDOW`] |
@@ -172,8 +172,8 @@ impl ReadReply {
 /// work WalWriter and ApplyLoop may have, so after a report it may be able to send them more work.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RaftCompletion {
-    /// The WAL has written all appends up to the raft `Ready` numbered `ready`, and has synced those
-    /// that need a sync.
+    /// The WAL has written all appends up to the raft `Ready` numbered `ready`, and has synced the
+    /// appends that need a sync.
     Persisted {
         /// The number of the last durable `Ready`.
         ready: u64,

@@ -3,9 +3,9 @@
 //! | message | sent by | when the mailbox is full |
 //! |---|---|---|
 //! | `Append`, `Snapshot` | RaftNode | never full: see [`APPEND_WINDOW`](super::raft_node::APPEND_WINDOW). One snapshot is installed at a time |
-//! | `Release` | RaftNode, after each checkpoint | RaftNode panics. As many releases fit as appends |
+//! | `Release` | RaftNode, after each checkpoint | RaftNode panics. Besides the appends, the mailbox has room for `APPEND_WINDOW` releases |
 //! | `Settle` | a defragmentation, one at a time | never full |
-//! | `Stop` | the stop | never full |
+//! | `Stop` | the member's shutdown | never full |
 
 use castd_storage::LogIndex;
 use castd_storage::wal::{Append, SnapshotMarker};

@@ -8,7 +8,7 @@
 //! | `Events`, `Replaced` | Mvcc, to each shard |
 //! | `Open`, `Requests`, `Close` | the task of a watch stream, through a [`WatchStreamHandle`] |
 //! | `Lagging`, `Count` | the diagnostics, to each shard |
-//! | `Stopping` | the stop, to each shard |
+//! | `Stopping` | the member's shutdown, to each shard |
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering::Relaxed;

@@ -2,8 +2,8 @@
 
 use castd_sim::{Profile, SECOND, Settings, run};
 
-/// Runs worlds until they have had all that is expected, and with `CASTD_FULL=1` at least 16. None may
-/// have a problem. Each change of the actors changes the worlds, so rare states need room in the seeds.
+/// Runs one simulation for each seed, until every `expected` state has occurred. With `CASTD_FULL=1`,
+/// runs at least 16 seeds. A change of the actors can move a rare state to a much later seed.
 fn assert_all(profile: Profile, expected: &[&str]) {
     let is_full = std::env::var("CASTD_FULL").is_ok_and(|value| value == "1");
     let mut missing = expected.to_vec();

@@ -122,7 +122,7 @@ func TestDefragmentOnATightDiskFailsAndTheMemberGoesOn(t *testing.T) {
 		_, err := c.Put(ctx, fmt.Sprint(i*min(i%4, 1)), strings.Repeat("v", 50_000))
 		harness.Fatal(t, err)
 	}
-	// This saves all values.
+	// A defragmentation writes a checkpoint, so all values are on disk afterwards.
 	_, err := c.Defragment(ctx, s.Addr)
 	harness.Fatal(t, err)
 	_, err = c.Compact(ctx, puts+1, clientv3.WithCompactPhysical())
@@ -149,7 +149,7 @@ func TestDeletedDataLeavesATightDisk(t *testing.T) {
 	for i := range 1500 {
 		_, err := c.Put(ctx, fmt.Sprint("k", i), strings.Repeat("v", 50_000))
 		harness.Fatal(t, err)
-		// This saves most values, so that no later checkpoint is too large for the disk.
+		// A defragmentation writes a checkpoint. The remaining values then fit on the tight disk.
 		if i == 1350 {
 			_, err = c.Defragment(ctx, s.Addr)
 			harness.Fatal(t, err)

@@ -221,7 +221,8 @@ func TestQuietWatcherMissesNoEventWhenTheClusterGoesBackBehindACatchUp(t *testin
 	})
 	member.Kill(t)
 	emptied := harness.StartReferenceAt(t, member)
-	// The writes wait for the proxy. Behind them, no client could tell that the cluster went back.
+	// Write only after the proxy has reconnected. Once the new cluster has reached the old revision,
+	// no client can tell that the revision went back.
 	hasNoticed := false
 	harness.Eventually(t, timeout, "the proxy notices that the cluster went back, or watches again", func() error {
 		select {

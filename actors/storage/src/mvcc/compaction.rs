@@ -367,8 +367,8 @@ impl Compaction {
     }
 }
 
-/// The disk space that a rewrite of `blocks` takes. An unsaved block takes none, because the next
-/// checkpoint writes its smaller copy instead.
+/// The additional disk space that a rewrite of `blocks` needs. A block that is not on disk yet needs
+/// none: the next checkpoint writes the rewritten block in place of the larger original.
 fn rewrite_bytes(blocks: &[LogBlock]) -> u64 {
     let saved = blocks.iter().filter(|entry| entry.block.place().is_some());
     saved.map(|entry| entry.live_bytes() as u64).sum()
