@@ -46,8 +46,8 @@ const _: () = {
     );
 };
 
-/// Capacity of WalWriter's mailbox. Each append may come with a release. A snapshot's marker,
-/// `Settle` and `Stop` take one place each.
+/// Capacity of WalWriter's mailbox. Appends and releases take one window each. A snapshot's
+/// marker, `Settle` and `Stop` take one place each.
 const WAL_MESSAGES: usize = 2 * APPEND_WINDOW + 3;
 
 /// Capacity of ApplyLoop's mailbox.

@@ -407,6 +407,11 @@ impl<M> Clone for ThreadMailbox<M> {
 }
 
 impl<M> ThreadMailbox<M> {
+    /// Number of queued messages.
+    pub fn waiting(&self) -> usize {
+        self.sender.len()
+    }
+
     /// Sends without waiting.
     ///
     /// # Errors

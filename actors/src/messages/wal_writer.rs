@@ -3,7 +3,7 @@
 //! | message | sent by | when the mailbox is full |
 //! |---|---|---|
 //! | `Append`, `Snapshot` | RaftNode | never full: see [`APPEND_WINDOW`](super::raft_node::APPEND_WINDOW). One snapshot is installed at a time |
-//! | `Release` | RaftNode, after each checkpoint | RaftNode panics. Besides the appends, the mailbox has room for `APPEND_WINDOW` releases |
+//! | `Release` | RaftNode, after each checkpoint | never full: RaftNode holds back the newest release while `APPEND_WINDOW` messages wait |
 //! | `Settle` | a defragmentation, one at a time | never full |
 //! | `Stop` | the member's shutdown | never full |
 

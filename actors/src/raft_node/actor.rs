@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use castd_storage::LogIndex;
 use castd_storage::snapshot::ReceivedSnapshot;
 
 use super::core::RaftCore;
@@ -16,7 +17,7 @@ use crate::messages::budgets::Budgets;
 use crate::messages::exit::ExitSender;
 use crate::messages::peer_transport::PeerMessage;
 use crate::messages::raft_node::{
-    RaftCompletion, RaftInbound, RaftMessage, RaftStatus, read_spacing,
+    APPEND_WINDOW, RaftCompletion, RaftInbound, RaftMessage, RaftStatus, read_spacing,
 };
 use crate::messages::wal_writer::WalMessage;
 
@@ -48,6 +49,8 @@ pub struct RaftNode {
     tick: Duration,
     last_tick: Instant,
     last_read: LastRead,
+    /// The index of the newest checkpoint, until WalWriter has room for its release.
+    unsent_release: Option<LogIndex>,
     requests: Inbox<RaftMessage>,
     inbound: Inbox<RaftInbound>,
     completions: Inbox<RaftCompletion>,
@@ -79,6 +82,7 @@ impl RaftNode {
             tick,
             last_tick,
             last_read: LastRead { context: 0, sent_at: last_tick },
+            unsent_release: None,
             requests,
             inbound,
             completions,
@@ -119,7 +123,12 @@ impl RaftNode {
         for append in effects.appends {
             self.send_to_wal(WalMessage::Append(append));
         }
-        if let Some(index) = effects.release {
+        self.unsent_release = effects.release.or(self.unsent_release);
+        // Checkpoints go on beside a hung log, so their releases must leave room for the appends.
+        if let Some(index) = self.unsent_release
+            && self.edges.wal.waiting() < APPEND_WINDOW
+        {
+            self.unsent_release = None;
             self.send_to_wal(WalMessage::Release { index });
         }
         let committed = effects.committed.into_iter().map(ApplyMessage::Committed);
@@ -145,7 +154,7 @@ impl RaftNode {
     /// Index and term of every entry of the log that is not compacted.
     #[cfg(feature = "sim")]
     pub fn log_terms(&self) -> Vec<castd_storage::EntryId> {
-        use castd_storage::{EntryId, LogIndex, Term};
+        use castd_storage::{EntryId, Term};
 
         let log = &self.core.node.raft.raft_log;
         let mut ids = Vec::new();

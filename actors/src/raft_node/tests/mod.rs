@@ -1,6 +1,7 @@
 //! Tests of a single RaftCore. Each test simulates the disk and the state machine itself. The
 //! module `cluster` tests several cores together.
 
+mod actor;
 mod cluster;
 
 use bytes::Bytes;
