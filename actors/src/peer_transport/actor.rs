@@ -29,7 +29,6 @@ use super::reachability::{Effect, OpenStreams, Reachability};
 use super::reporter::StatusReporter;
 use super::settings::PeerSettings;
 use super::snapshot::lane::{OutgoingSnapshot, SnapshotSource};
-use super::snapshot::pace::{PaceRequest, SnapshotPace};
 use super::unknown_peers::UnknownPeers;
 use super::wire::{CallMetadata, Refusal};
 use crate::framework::{
@@ -57,9 +56,6 @@ const REFUSAL_LOGS_MAX: usize = 64;
 /// much at once to a learner that is catching up. If the queue dropped one of these messages, raft
 /// would send all the queued entries again.
 const LEARNER_BURST_BYTES: usize = 16 << 20;
-/// Capacity of the mailbox of the snapshot rate limiter. Each snapshot transfer sends one
-/// [`PaceRequest`] at a time, and waits if the mailbox is full.
-const PACE_REQUESTS_MAX: usize = 64;
 /// Capacity of the mailbox in which the links and the service report their events.
 const LINK_MESSAGES_MAX: usize = 1024;
 
@@ -107,11 +103,6 @@ pub struct PeerTransport {
     reachability: Reachability,
     /// Whether the actor waits for room in RaftNode's mailbox.
     is_awaiting_room: bool,
-    snapshot_pace: SnapshotPace,
-    /// The mailbox of the rate limiter that all snapshot transfers share. Before sending each piece
-    /// of a snapshot, a transfer asks here how long it must wait.
-    pace_mailbox: Mailbox<PaceRequest>,
-    pace_inbox: Inbox<PaceRequest>,
     pub(super) unknown_peers: UnknownPeers,
     callers: Callers,
     grpc_routes: Option<Routes>,
@@ -136,19 +127,9 @@ impl PeerTransport {
     pub fn new(parts: PeerParts, mailboxes: &MailboxRegistry) -> Self {
         let PeerParts { settings, edges, messages: inbox, metrics } = parts;
         let (link_mailbox, link_inbox) = mailboxes.mailbox("peer_links", LINK_MESSAGES_MAX);
-        // This mailbox is internal, so it is not in the registry that the metrics list.
-        let (pace_mailbox, pace_inbox) =
-            MailboxRegistry::default().mailbox("snapshot_pace", PACE_REQUESTS_MAX);
         Self {
             reachability: Reachability::new(settings.lane_timeout()),
             is_awaiting_room: false,
-            pace_mailbox,
-            pace_inbox,
-            snapshot_pace: SnapshotPace::new(
-                settings.snapshot_bytes_per_second,
-                settings.snapshot_speedup_max,
-                timer_now(),
-            ),
             // The link to a peer outside the known membership is stopped after this idle time. If
             // that peer is the leader, its heartbeats come far more often, and keep the link open.
             unknown_peers: UnknownPeers::new(3 * settings.keepalive_timeout),
@@ -210,8 +191,6 @@ impl PeerTransport {
     /// Queues each of raft's outgoing messages on the link to its receiver.
     fn send_all(&mut self, messages: Vec<Message>) {
         let now = timer_now();
-        // The snapshot rate limiter and `reachability` both learn from the outgoing messages.
-        self.snapshot_pace.observe(&messages, now);
         self.reachability.observe_term(&messages, now);
         self.carry_out_effects();
         for message in messages {
@@ -318,13 +297,6 @@ impl PeerTransport {
         }
     }
 
-    /// Tells a snapshot transfer how long to wait before it sends the next piece of the snapshot.
-    fn answer_pace_request(&mut self, request: PaceRequest) {
-        let delay = self.snapshot_pace.take(request.bytes, timer_now());
-        // The send fails if the snapshot transfer has ended meanwhile, which is harmless.
-        let _ = request.reply.send(delay);
-    }
-
     /// Queues a request for the peer `to`. The request fails at once if there is no link to that
     /// peer, or the link's queue is full.
     fn ask(&self, to: MemberId, question: PendingQuestion) {
@@ -395,7 +367,6 @@ impl PeerTransport {
             status: self.edges.status.reader(),
             loss_reporter: LossReporter::new(peer, self.edges.raft.clone(), self.settings.tick),
             metrics,
-            snapshot_pace: self.pace_mailbox.clone(),
             transport: self.link_mailbox.clone(),
             term: self.term.reader(),
             outages: Arc::default(),
@@ -822,13 +793,6 @@ impl Actor for PeerTransport {
             self.supervise(|transport| {
                 for message in messages {
                     transport.handle_link_message(message);
-                }
-            });
-        }
-        if let Some(requests) = context.take_batch(&mut self.pace_inbox) {
-            self.supervise(|transport| {
-                for request in requests {
-                    transport.answer_pace_request(request);
                 }
             });
         }

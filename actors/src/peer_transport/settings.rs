@@ -49,12 +49,6 @@ pub struct PeerSettings {
     pub ask_timeout: Duration,
     /// Interval at which the round-trip time is measured.
     pub probe_interval: Duration,
-    /// The lower bound of the rate limit that all outgoing snapshots share. The limit drops to this
-    /// value when snapshots slow down commits.
-    pub snapshot_bytes_per_second: u64,
-    /// While snapshots do not delay commits, their rate limit may rise to
-    /// `snapshot_bytes_per_second` times this number.
-    pub snapshot_speedup_max: u64,
     /// A snapshot is aborted when it made no progress for this long.
     pub snapshot_stall: Duration,
     /// Where received snapshots are written.
@@ -144,8 +138,6 @@ impl PeerSettings {
             },
             ask_timeout: request_timeout(election),
             probe_interval: Duration::from_secs(4),
-            snapshot_bytes_per_second: 40 << 20,
-            snapshot_speedup_max: 16,
             snapshot_stall: Duration::from_secs(30),
             block_files: None,
             dialer: Dialer::default(),

@@ -20,7 +20,6 @@ use crate::peer_transport::ask::AskError;
 use crate::peer_transport::messages::{LinkMessage, Notice};
 use crate::peer_transport::metrics::{LinkMetrics, PeerMetrics};
 use crate::peer_transport::settings::PeerSettings;
-use crate::peer_transport::snapshot::pace::PaceRequest;
 use crate::peer_transport::wire::CallMetadata;
 
 /// Maximum number of questions (requests to the peer) in flight on a link. The limit exceeds the
@@ -51,9 +50,6 @@ pub(crate) struct LinkContext {
     pub(crate) view: Published<View>,
     pub(crate) status: Published<PeerStatus>,
     pub(crate) loss_reporter: LossReporter,
-    /// The mailbox of the snapshot rate limiter in PeerTransport. Before each piece of a snapshot,
-    /// the snapshot lane asks how long it must wait.
-    pub(crate) snapshot_pace: Mailbox<PaceRequest>,
     pub(crate) transport: Mailbox<LinkMessage>,
     /// The latest term in which this member was the leader or followed a leader.
     pub(crate) term: Published<Term>,

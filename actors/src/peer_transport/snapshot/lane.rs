@@ -6,6 +6,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -19,11 +20,10 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, Stream, StreamExt};
 use raft::eraftpb::Message;
 use tokio::sync::mpsc;
-use tokio::time::{interval_at, sleep, timeout};
+use tokio::time::{interval_at, timeout};
 use tonic::Code;
 
 use super::connection::{CastdConnection, EtcdConnection};
-use super::pace::PaceRequest;
 use crate::framework::{Mailbox, SendError, timer_now};
 use crate::messages::mvcc::MvccHandle;
 use crate::messages::raft_node::RaftInbound;
@@ -34,8 +34,7 @@ use crate::peer_transport::connect::ways::Ending;
 use crate::peer_transport::link::context::LinkContext;
 use crate::peer_transport::rafthttp::post_snapshot;
 
-/// A snapshot is sent in pieces of this size. The pieces are small, so that the rate limit delays
-/// each piece only briefly.
+/// A snapshot is sent in pieces of this size.
 const PIECE_BYTES: usize = 128 << 10;
 /// Maximum number of encoded pieces that wait to be sent.
 const PIECES_AHEAD: usize = 4;
@@ -214,8 +213,7 @@ impl SnapshotLane {
             }
             Ok(())
         })?;
-        let pace = self.context.snapshot_pace.clone();
-        let pieces = rate_limited(encoded, pace, Arc::clone(progress));
+        let pieces = counted(encoded, Arc::clone(progress));
         // Once the last piece was sent, the peer is installing the snapshot.
         let is_installing = || progress.is_complete.load(Relaxed);
         let context = &self.context;
@@ -280,8 +278,7 @@ impl SnapshotLane {
             })?;
             Ok(sender.blocking_send(buffer.freeze())?)
         })?;
-        let pace = self.context.snapshot_pace.clone();
-        let pieces = rate_limited(encoded, pace, Arc::clone(progress));
+        let pieces = counted(encoded, Arc::clone(progress));
         let mut body = Box::pin(pieces.peekable());
         // Wait for the first piece before connecting. Encoding the first piece can take long, and
         // etcd closes a connection that is silent for 5 seconds.
@@ -415,28 +412,19 @@ fn encode_on_thread(
     Ok(encoded)
 }
 
-/// Turns the encoded pieces of a snapshot into a stream that obeys the rate limit. `pace` decides
-/// how long each piece is delayed. The bytes sent are recorded in `progress`.
-fn rate_limited(
-    encoded: mpsc::Receiver<Bytes>,
-    pace: Mailbox<PaceRequest>,
+/// Turns the encoded pieces of a snapshot into a stream, and records the sent bytes in `progress`.
+fn counted(
+    mut encoded: mpsc::Receiver<Bytes>,
     progress: Arc<Progress>,
 ) -> impl Stream<Item = Bytes> + Send {
-    stream::unfold((encoded, pace, progress), |(mut encoded, pace, progress)| async move {
-        let Some(piece) = encoded.recv().await else {
+    stream::poll_fn(move |context| {
+        let piece = ready!(encoded.poll_recv(context));
+        if let Some(piece) = &piece {
+            progress.bytes.fetch_add(piece.len() as u64, Relaxed);
+        } else {
             progress.is_complete.store(true, Relaxed);
-            return None;
-        };
-        let bytes = piece.len();
-        // The request fails only if PeerTransport has stopped or panicked. In both cases this link
-        // is about to stop, so the error is ignored.
-        if let Ok(delay) = pace.ask(|reply| PaceRequest { bytes, reply }).await
-            && !delay.is_zero()
-        {
-            sleep(delay).await;
         }
-        progress.bytes.fetch_add(bytes as u64, Relaxed);
-        Some((piece, (encoded, pace, progress)))
+        Poll::Ready(piece)
     })
 }
 

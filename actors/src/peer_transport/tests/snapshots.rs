@@ -1,7 +1,5 @@
 //! Tests of sending snapshots between members.
 
-use std::time::Instant;
-
 use castd_proto::castdpb::{SnapshotPiece, snapshot_piece};
 use castd_proto::etcdserverpb::PutRequest;
 use castd_storage::auth::Access;
@@ -56,23 +54,14 @@ pub(super) async fn snapshot_result(a: &mut TestMember) -> bool {
 }
 
 #[actix::test]
-async fn snapshot_arrives_complete_within_the_rate_limit() {
-    let rate = 2 << 20;
-    let settings_of_a = PeerSettings {
-        snapshot_bytes_per_second: rate,
-        snapshot_speedup_max: 1,
-        ..settings(CLUSTER_ID, A)
-    };
-    let (mut a, mut b, _relay) = pair_with(settings_of_a).await;
+async fn snapshot_arrives_complete_and_is_reported_once() {
+    let (mut a, mut b, _relay) = pair().await;
     a.source.set(Arc::new(ExportAction::Return(state(2048))));
-    let start = Instant::now();
     // Raft asks for a snapshot at index 40, but the state machine has advanced to index 50.
     a.send(vec![snapshot(40)]);
     let RaftInbound::Snapshot { message, state, hold } = b.next_inbound().await else {
         panic!("not a snapshot")
     };
-    let elapsed = start.elapsed();
-    assert!(elapsed >= Duration::from_millis(700), "2 MiB at 2 MiB/s in {elapsed:?}");
     assert!(!a.has_inbound(), "there is no report before the install");
     drop(hold);
     assert!(snapshot_result(&mut a).await);
