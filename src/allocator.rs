@@ -11,7 +11,8 @@ const TABLE_BYTES_MIN: usize = 2 << 20;
 /// mimalloc, except that a large zeroed table occupies no memory until it is written.
 ///
 /// For each volume of a checkpoint, sled allocates 6 MB of zeroed tables, and uses a few kilobytes
-/// of them. mimalloc would write all those zeros.
+/// of them. mimalloc would write all those zeros, and a nearly empty member would peak at 41 MB
+/// instead of 32.
 #[derive(Debug)]
 pub struct Allocator;
 

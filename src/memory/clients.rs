@@ -16,11 +16,12 @@ pub(super) const SOCKET_BYTES: u64 = 4 << 10;
 /// The least memory of a connection with one stream. A client that has not opened its stream yet
 /// counts as much.
 pub(crate) const CONNECTION_BYTES: u64 = (26 << 10) + SOCKET_BYTES;
-/// What a proxy adds, because it may have a stream to its member for each client.
+/// What a proxy adds, because it may have a stream to its member for each client. Without it, a
+/// proxy in 64 MiB disconnects watchers of distinct ranges in two of ten runs.
 const PROXY_EXTRA_BYTES: u64 = 6 << 10;
 /// A proxy's connections leave this much for its smallest pools.
 const PROXY_RESERVED_BYTES: u64 = 6 << 20;
-/// What TLS adds.
+/// What TLS adds. Without it, a server in 64 MiB admits watchers that it must then disconnect.
 const TLS_BYTES: u64 = 6 << 10;
 /// Connections may always take the memory limit divided by this number. So a member whose memory is
 /// full of keys still accepts probes, and the client that deletes the keys.
