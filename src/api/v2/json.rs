@@ -12,7 +12,27 @@ const NANOS_PER_SECOND: i64 = 1_000_000_000;
 /// that is not valid UTF-8 becomes U+FFFD.
 pub(super) fn quote(text: &[u8]) -> String {
     let mut json = String::with_capacity(text.len() + 2);
+    append_quoted(text, &mut json);
+    json
+}
+
+fn append_quoted(text: &[u8], json: &mut String) {
     json.push('"');
+    // Without an early exit, the compiler checks many bytes at once.
+    let is_plain = |byte: u8| {
+        matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&')
+    };
+    if text.iter().fold(true, |are_plain, byte| are_plain & is_plain(*byte))
+        && let Ok(plain) = std::str::from_utf8(text)
+    {
+        json.push_str(plain);
+    } else {
+        append_escaped(text, json);
+    }
+    json.push('"');
+}
+
+fn append_escaped(text: &[u8], json: &mut String) {
     for chunk in text.utf8_chunks() {
         for character in chunk.valid().chars() {
             match character {
@@ -32,8 +52,6 @@ pub(super) fn quote(text: &[u8]) -> String {
             json.push_str("\\ufffd");
         }
     }
-    json.push('"');
-    json
 }
 
 /// Converts a path in the v2 store to the path that clients see, by removing the internal directory
@@ -53,7 +71,8 @@ pub(super) fn line(
     let mut json = format!("{{\"action\":\"{action}\"");
     for (name, node) in [("node", node), ("prevNode", previous)] {
         if let Some(info) = node {
-            let _ = write!(json, ",\"{name}\":{}", node_to_json(info, now));
+            let _ = write!(json, ",\"{name}\":");
+            append_node(info, now, &mut json);
         }
     }
     json + "}\n"
@@ -76,41 +95,54 @@ pub(super) fn action_name(action: Action) -> &'static str {
     }
 }
 
-/// Formats a key or a directory, including its children, as a JSON object. `now` is the Unix time
+/// Appends a key or a directory, including its children, as a JSON object. `now` is the Unix time
 /// in nanoseconds.
-fn node_to_json(node: &NodeInfo, now: i64) -> String {
+fn append_node(node: &NodeInfo, now: i64, json: &mut String) {
     let path = client_path(&node.path);
     let is_root = path.is_empty();
-    let mut fields = Vec::new();
+    // Each field and each child is followed by a comma, which `close` removes from the last.
+    let close = |json: &mut String, bracket: char| {
+        json.truncate(json.trim_end_matches(',').len());
+        json.push(bracket);
+    };
+    json.push('{');
     if !is_root {
-        fields.push(format!("\"key\":{}", quote(path)));
+        json.push_str("\"key\":");
+        append_quoted(path, json);
+        json.push(',');
     }
     if let Some(value) = &node.value {
-        fields.push(format!("\"value\":{}", quote(value)));
+        json.push_str("\"value\":");
+        append_quoted(value, json);
+        json.push(',');
     }
     if node.is_directory {
-        fields.push("\"dir\":true".to_owned());
+        json.push_str("\"dir\":true,");
     }
     if node.expiration > 0 {
-        fields.push(format!("\"expiration\":\"{}\"", format_time(node.expiration)));
+        let _ = write!(json, "\"expiration\":\"{}\",", format_time(node.expiration));
         let remaining_ns = node.expiration - now;
         // The TTL is in seconds, rounded up.
         let has_partial_second = remaining_ns % NANOS_PER_SECOND > 0;
         let ttl = remaining_ns / NANOS_PER_SECOND + i64::from(has_partial_second);
         if ttl != 0 {
-            fields.push(format!("\"ttl\":{ttl}"));
+            let _ = write!(json, "\"ttl\":{ttl},");
         }
     }
     if !node.children.is_empty() {
-        let children: Vec<String> =
-            node.children.iter().map(|child| node_to_json(child, now)).collect();
-        fields.push(format!("\"nodes\":[{}]", children.join(",")));
+        json.push_str("\"nodes\":[");
+        for child in &node.children {
+            append_node(child, now, json);
+            json.push(',');
+        }
+        close(json, ']');
+        json.push(',');
     }
     if !is_root {
-        fields.push(format!("\"modifiedIndex\":{}", node.modified));
-        fields.push(format!("\"createdIndex\":{}", node.created));
+        let _ =
+            write!(json, "\"modifiedIndex\":{},\"createdIndex\":{}", node.modified, node.created);
     }
-    format!("{{{}}}", fields.join(","))
+    close(json, '}');
 }
 
 #[cfg(test)]

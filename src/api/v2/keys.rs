@@ -162,10 +162,9 @@ async fn read(call: &Call, options: &Options) -> Result<Response, KeysError> {
         counters.recursive.fetch_add(1, Relaxed);
     }
     // Return the error of a failed lookup only now, after the read has been counted.
-    lookup?;
+    let node = lookup?;
     let levels = if options.is_recursive { LEVELS_MAX } else { 1 };
-    // The size of the response is not known yet, so use the size of the whole store as an estimate.
-    let may_be_large = store.bytes() > SMALL_BYTES;
+    let may_be_large = node.room_after(path.len(), levels, SMALL_BYTES).is_none();
     let index = store.index();
     let path = path.clone();
     let render = move || {

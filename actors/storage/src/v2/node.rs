@@ -128,6 +128,20 @@ impl Node {
         info
     }
 
+    /// What is left of `room_bytes` after an estimate of [`Self::info`]; `None` if that does not fit.
+    /// Visits only as many nodes as fit.
+    pub fn room_after(&self, path_bytes: usize, levels: usize, room_bytes: usize) -> Option<usize> {
+        let value_bytes = self.value().map_or(0, <[u8]>::len);
+        let mut room_bytes =
+            room_bytes.checked_sub(size_of::<NodeInfo>() + path_bytes + value_bytes)?;
+        if levels > 0 {
+            for (name, child) in self.children() {
+                room_bytes = child.room_after(path_bytes + name.len(), levels - 1, room_bytes)?;
+            }
+        }
+        Some(room_bytes)
+    }
+
     /// Calls `visitor(path, node)` for this node and for each of its descendants. `path` is the
     /// path of this node.
     pub(crate) fn visit(&self, path: &[u8], visitor: &mut impl FnMut(&[u8], &Self)) {
