@@ -13,12 +13,12 @@ use crate::memory::{MemoryMonitor, disable_huge_pages};
 
 /// Runs the command line.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    disable_huge_pages();
     castd_ctl::run(args.into_iter().collect(), run_offline, prepare_archiver)
 }
 
 /// The archiver runs for months, so it returns freed memory as a member does.
 fn prepare_archiver() {
-    disable_huge_pages();
     let owns_allocator = true;
     match MemoryMonitor::default().start(owns_allocator, |_| {}) {
         // The monitor runs until the process ends.

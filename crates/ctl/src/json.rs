@@ -3,8 +3,9 @@
 use std::fmt::{Display, Write as _};
 use std::sync::LazyLock;
 
-use base64::Engine;
+use base64::display::Base64Display;
 use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
 use castd_common::go::to_json;
 use castd_proto::FILE_DESCRIPTORS;
 use castd_proto::etcdserverpb::ResponseHeader;
@@ -18,8 +19,8 @@ static POOL: LazyLock<DescriptorPool> =
 /// With `hex_ids`, the ids of members and clusters are texts.
 pub(super) fn json<M: Name>(message: &M, hex_ids: bool) -> String {
     let descriptor = POOL.get_message_by_name(&M::full_name()).expect("it is in the pool");
-    let encoded = message.encode_to_vec();
-    let message = DynamicMessage::decode(descriptor, &encoded[..]).expect("it was just encoded");
+    let encoded = Bytes::from(message.encode_to_vec());
+    let message = DynamicMessage::decode(descriptor, encoded).expect("it was just encoded");
     let mut text = String::new();
     write_message(&mut text, &message, hex_ids);
     text
@@ -85,7 +86,7 @@ fn write_value(text: &mut String, value: &Value, hex_ids: bool) {
         Value::U64(value) => write!(text, "{value}"),
         Value::F32(value) => write!(text, "{value}"),
         Value::F64(value) => write!(text, "{value}"),
-        Value::Bytes(bytes) => write!(text, "\"{}\"", BASE64_STANDARD.encode(bytes)),
+        Value::Bytes(bytes) => write!(text, "\"{}\"", Base64Display::new(bytes, &BASE64_STANDARD)),
         Value::String(string) => write!(text, "{}", quote(string)),
         Value::Message(message) => return write_message(text, message, hex_ids),
         Value::List(values) => {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castd_client::prefix_end;
-use castd_common::cli::{self, Failure, Format};
+use castd_common::cli::{Failure, Format};
 use castd_common::{errln, outln};
 use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use castd_proto::etcdserverpb::{
@@ -52,9 +52,7 @@ pub(super) fn print_range(
     value_only: bool,
 ) -> Result<(), Failure> {
     if printer.format == Format::Simple {
-        let pairs: Vec<u8> =
-            response.kvs.iter().flat_map(|kv| printer.pair(kv, value_only)).collect();
-        return cli::write(&pairs);
+        return printer.print_pairs("", &response.kvs, value_only);
     }
     printer.print(response, String::new)
 }
@@ -163,10 +161,10 @@ pub(super) async fn put(global: &Global, options: &Put) -> Result<(), Failure> {
     let request = put_request(options)?;
     let context = Context::new(global).await?;
     let response = context.connection.call(request).await?;
-    if let (Format::Simple, Some(previous)) = (context.printer.format, &response.prev_kv) {
-        return cli::write(&[b"OK\n", &context.printer.pair(previous, false)[..]].concat());
+    if context.printer.format == Format::Simple {
+        return context.printer.print_pairs("OK\n", response.prev_kv.as_slice(), false);
     }
-    context.printer.print(&response, || "OK\n".to_owned())
+    context.printer.print(&response, String::new)
 }
 
 pub(super) fn put_request(options: &Put) -> Result<PutRequest, Failure> {
@@ -226,9 +224,8 @@ pub(super) async fn delete(global: &Global, options: &Del) -> Result<(), Failure
     let context = Context::new(global).await?;
     let response = context.connection.call(request).await?;
     if context.printer.format == Format::Simple {
-        let mut text = format!("{}\n", response.deleted).into_bytes();
-        text.extend(response.prev_kvs.iter().flat_map(|kv| context.printer.pair(kv, false)));
-        return cli::write(&text);
+        let heading = format!("{}\n", response.deleted);
+        return context.printer.print_pairs(&heading, &response.prev_kvs, false);
     }
     context.printer.print(&response, String::new)
 }

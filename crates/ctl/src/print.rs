@@ -8,6 +8,9 @@ use super::fields::Show;
 /// The exit code for formats that a command does not have.
 const UNSUPPORTED: u8 = 4;
 
+/// A long list is written in parts of this size.
+const WRITE_BYTES: usize = 64 << 10;
+
 #[derive(Clone, Copy)]
 pub(super) struct Printer {
     pub(super) format: Format,
@@ -23,7 +26,7 @@ impl Printer {
     ) -> Result<(), Failure> {
         match self.format {
             Format::Simple => cli::write(simple().as_bytes()),
-            Format::Json => cli::write(format!("{}\n", response.json(self.hex)).as_bytes()),
+            Format::Json => cli::write((response.json(self.hex) + "\n").as_bytes()),
             Format::Protobuf => cli::write(&response.encode_to_vec()),
             Format::Fields => match response.fields(self.hex) {
                 Some(fields) => cli::write(fields.as_bytes()),
@@ -38,23 +41,42 @@ impl Printer {
         Failure::new(UNSUPPORTED, format!("{name} not supported as output format"))
     }
 
-    /// A key and its value, a line each.
-    pub(super) fn pair(self, kv: &KeyValue, value_only: bool) -> Vec<u8> {
-        let text = |bytes: &[u8]| {
-            if self.hex {
-                bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>().into()
-            } else {
-                bytes.to_vec()
+    /// Prints `heading`, and then each key and its value, a line each.
+    pub(super) fn print_pairs(
+        self,
+        heading: &str,
+        pairs: &[KeyValue],
+        value_only: bool,
+    ) -> Result<(), Failure> {
+        let mut text = heading.as_bytes().to_vec();
+        for kv in pairs {
+            self.append_pair(kv, value_only, &mut text);
+            if text.len() >= WRITE_BYTES {
+                cli::write(&text)?;
+                text.clear();
             }
-        };
-        let mut lines = Vec::new();
-        if !value_only {
-            lines.extend(text(&kv.key));
-            lines.push(b'\n');
         }
-        lines.extend(text(&kv.value));
-        lines.push(b'\n');
-        lines
+        cli::write(&text)
+    }
+
+    /// Appends a key and its value, a line each.
+    pub(super) fn append_pair(self, kv: &KeyValue, value_only: bool, text: &mut Vec<u8>) {
+        if !value_only {
+            self.append_line(&kv.key, text);
+        }
+        self.append_line(&kv.value, text);
+    }
+
+    fn append_line(self, bytes: &[u8], text: &mut Vec<u8>) {
+        if self.hex {
+            let digit = |nibble: u8| b"0123456789abcdef"[usize::from(nibble)];
+            text.extend(
+                bytes.iter().flat_map(|byte| [b'\\', b'x', digit(byte >> 4), digit(byte & 15)]),
+            );
+        } else {
+            text.extend_from_slice(bytes);
+        }
+        text.push(b'\n');
     }
 }
 

@@ -62,7 +62,9 @@ fn simple(printer: Printer, response: &TxnResponse) -> Vec<u8> {
                 &[]
             }
         };
-        text.extend(pairs.iter().flat_map(|kv| printer.pair(kv, false)));
+        for kv in pairs {
+            printer.append_pair(kv, false, &mut text);
+        }
     }
     text
 }

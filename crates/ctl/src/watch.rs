@@ -130,7 +130,7 @@ fn show(printer: Printer, response: &WatchResponse) -> Result<(), Failure> {
     for event in &response.events {
         text.extend(format!("{}\n", event_type(event.r#type())).bytes());
         for kv in event.prev_kv.iter().chain(&event.kv) {
-            text.extend(printer.pair(kv, false));
+            printer.append_pair(kv, false, &mut text);
         }
     }
     cli::write(&text)

@@ -27,6 +27,7 @@ use castd_common::logging::{self, LogConfig, Output};
 
 /// Runs the command line.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    crate::memory::disable_huge_pages();
     match args::parse(args) {
         Ok(cli) => cli::finish(with_log(|| execute(cli))),
         Err(exit) => exit,
