@@ -25,13 +25,9 @@ use crate::memory::Pools;
 /// The number of bytes of the backup file that each response carries. The value is etcd's.
 const CHUNK_BYTES: usize = 32 * 1024;
 
-/// The maximum number of responses that are queued for the client. The limit is low, so that
-/// sending them does not delay other requests on the same network thread.
-const CHUNKS_AHEAD: usize = 4;
-
-/// The backup thread pauses after each batch of this many responses, to leave CPU time for other
-/// requests. The pause lasts a third of the time that the batch took.
-const CHUNKS_WITHOUT_PAUSE: u32 = 8;
+/// The backup thread passes its responses to the network thread in batches of this size. After each
+/// batch it pauses for a third of the time that the batch took, to leave CPU time for other requests.
+const BATCH_BYTES: usize = 8 * CHUNK_BYTES;
 
 /// The maximum length of the backup thread's pause after a batch of responses. If a batch took
 /// long, the thread was already idle while it waited for a slow client, so a short pause is enough.
@@ -54,7 +50,7 @@ enum Interruption {
     Damaged(#[from] Damage),
 }
 
-type Chunks = mpsc::Sender<Result<SnapshotResponse, ServiceError>>;
+type Batches = mpsc::Sender<Vec<SnapshotResponse>>;
 
 /// Streams a backup. The last response has the SHA-256 of the file. As in etcd, no response has a
 /// header.
@@ -70,7 +66,7 @@ pub(crate) async fn snapshot(
     if services.actors.quarantine().withholds_data() {
         tracing::warn!("sending a backup of a quarantined member, whose data may be wrong");
     }
-    let (chunks, received) = mpsc::channel(CHUNKS_AHEAD);
+    let (batches, received) = mpsc::channel(1);
     // The output of this future is the error that ends the stream, or `None` if there is no error
     // to send.
     let sending = async move {
@@ -80,7 +76,7 @@ pub(crate) async fn snapshot(
         let work = move |_| {
             let (export, damaged) =
                 if is_last_copy { salvage(&export) } else { (export, DamagedValues::default()) };
-            send(export, damaged, &chunks, &place)
+            send(export, damaged, &batches, &place)
         };
         let result = services.read_threads.run_with(kept, work).await;
         services.metrics.services.snapshot_seconds.observe(started.elapsed().as_secs_f64());
@@ -106,7 +102,7 @@ pub(crate) async fn snapshot(
     // does not read. If the backup fails, the task's error becomes the last item of the stream.
     let task = tokio::spawn(sending);
     let failure = stream::once(task).filter_map(|joined| ready(joined.ok().flatten()));
-    Ok(ReceiverStream::new(received).chain(failure).boxed())
+    Ok(ReceiverStream::new(received).flat_map(stream::iter).map(Ok).chain(failure).boxed())
 }
 
 /// Leaves damaged values out of the backup of a member whose directory is gone. Otherwise they
@@ -145,11 +141,11 @@ async fn wait_for_place(services: &Services) -> Held {
 fn send(
     export: Export,
     damaged: DamagedValues,
-    chunks: &Chunks,
+    batches: &Batches,
     place: &Held,
 ) -> Result<u64, Interruption> {
-    let send_response = |response: SnapshotResponse| {
-        let sending = place.wait_for(chunks.send(Ok(response)));
+    let send_batch = |batch: Vec<SnapshotResponse>| {
+        let sending = place.wait_for(batches.send(batch));
         match futures_executor::block_on(sending) {
             Some(Ok(())) => Ok(()),
             Some(Err(_)) => Err(Interruption::Cancelled),
@@ -165,17 +161,17 @@ fn send(
     let mut remaining_bytes = total_bytes;
     let mut digest = Context::new(&SHA256);
     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-    let mut sent_chunks = 0_u32;
+    let mut batch = Vec::new();
     let mut batch_started = Instant::now();
-    // Sends the buffer `chunk` and leaves it empty. Pauses after each batch of chunks.
+    // Adds the buffer `chunk` to the batch and leaves it empty. Sends a full batch, and pauses.
     let mut send_chunk = |chunk: &mut Vec<u8>| {
         remaining_bytes -= chunk.len() as u64;
         digest.update(chunk);
         let blob = std::mem::replace(chunk, Vec::with_capacity(CHUNK_BYTES)).into();
         let version = version.clone();
-        send_response(SnapshotResponse { header: None, remaining_bytes, blob, version })?;
-        sent_chunks += 1;
-        if sent_chunks.is_multiple_of(CHUNKS_WITHOUT_PAUSE) {
+        batch.push(SnapshotResponse { header: None, remaining_bytes, blob, version });
+        if batch.len() == BATCH_BYTES / CHUNK_BYTES {
+            send_batch(std::mem::take(&mut batch))?;
             let pause = batch_started.elapsed() / 3;
             std::thread::sleep(pause.min(PAUSE_MAX));
             batch_started = Instant::now();
@@ -198,6 +194,7 @@ fn send(
         send_chunk(&mut chunk)?;
     }
     let blob = digest.finish().as_ref().to_vec().into();
-    send_response(SnapshotResponse { blob, version, ..SnapshotResponse::default() })?;
+    batch.push(SnapshotResponse { blob, version, ..SnapshotResponse::default() });
+    send_batch(batch)?;
     Ok(total_bytes)
 }

@@ -38,6 +38,18 @@ pub trait Buckets {
         bucket: &str,
         visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E>;
+
+    /// As [`Self::visit`], with the size of each value instead of the value.
+    ///
+    /// # Errors
+    /// When the content cannot be read, or `visit` fails.
+    fn visit_sizes(
+        &self,
+        bucket: &str,
+        mut visit: impl FnMut(&[u8], usize) -> Result<(), Self::Error>,
+    ) -> Result<(), Self::Error> {
+        self.visit(bucket, |key, value| visit(key, value.len()))
+    }
 }
 
 /// Writes a file.
@@ -54,7 +66,13 @@ impl<B: Buckets> Writer<B> {
     /// When the content cannot be read.
     pub fn new(buckets: B) -> Result<Self, B::Error> {
         let mut pages = Pages { next: FIRST_PAGE, buffer: Vec::new(), write: |_: &[u8]| Ok(()) };
-        let root = write_buckets::<B, B::Error>(&buckets, &mut pages)?;
+        let mut zeros = Vec::new();
+        let root = write_buckets(&buckets, &mut pages, |name, tree, pages| {
+            buckets.visit_sizes(name, |key, value_bytes| {
+                zeros.resize(value_bytes, 0);
+                tree.push(0, key, &zeros, pages)
+            })
+        })?;
         let meta = Meta {
             page_bytes: PAGE_BYTES as u32,
             root,
@@ -83,19 +101,23 @@ impl<B: Buckets> Writer<B> {
             pages.write(META, 0, &[&Meta { transaction, ..self.meta }.encode()])?;
         }
         pages.write(FREE_LIST, 0, &[])?;
-        write_buckets(&self.buckets, &mut pages).map(drop)
+        write_buckets(&self.buckets, &mut pages, |name, tree, pages| {
+            self.buckets.visit(name, |key, value| tree.push(0, key, value, pages))
+        })?;
+        Ok(())
     }
 }
 
-/// Writes all buckets and then the directory, whose root it returns.
-fn write_buckets<B: Buckets, E: From<B::Error>>(
-    buckets: &B,
-    pages: &mut Pages<impl FnMut(&[u8]) -> Result<(), E>>,
+/// Writes all buckets and then the directory, whose root it returns. `fill` pushes the keys of a bucket.
+fn write_buckets<E, W: FnMut(&[u8]) -> Result<(), E>>(
+    buckets: &impl Buckets,
+    pages: &mut Pages<W>,
+    mut fill: impl FnMut(&str, &mut Tree, &mut Pages<W>) -> Result<(), E>,
 ) -> Result<u64, E> {
     let mut directory = Tree::default();
     for name in buckets.names() {
         let mut tree = Tree::default();
-        buckets.visit(name, |key, value| tree.push(0, key, value, pages))?;
+        fill(name, &mut tree, pages)?;
         let mut bucket = [0; BUCKET_BYTES];
         bucket[..8].copy_from_slice(&tree.finish(pages)?.to_le_bytes());
         directory.push(BUCKET, name.as_bytes(), &bucket, pages)?;

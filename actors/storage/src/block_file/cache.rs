@@ -124,6 +124,10 @@ impl ValueCache {
         self.parts.get(&id)
     }
 
+    pub(super) fn contains(&self, id: PartId) -> bool {
+        self.parts.contains_key(&id)
+    }
+
     pub(super) fn insert(&self, id: PartId, part: Bytes) {
         self.parts.insert(id, part);
     }

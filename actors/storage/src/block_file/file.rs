@@ -31,6 +31,10 @@ const IMPORT_FILE_BYTES: u64 = 64 << 20;
 /// limit the number of I/O operations per second.
 const WINDOW_BYTES: u64 = 1 << 20;
 
+/// After this many reads in a row from the page cache, the blocks of a file are no longer prefetched.
+/// A needless prefetch costs as much as a read.
+const WARM_READS: u64 = 256;
+
 /// The block files in a directory. Only one process may use the directory.
 pub struct BlockFiles {
     pub(super) disk: Arc<dyn Disk>,
@@ -178,7 +182,8 @@ impl BlockFiles {
         let _in_use = self.mark_in_use(number);
         let window_count = bytes.div_ceil(WINDOW_BYTES);
         let windows = (0..window_count).map(|_| AtomicBool::new(false)).collect();
-        Ok(Arc::new(BlockFile { number, path, bytes, file, windows, cache, _in_use }))
+        let warm_reads = AtomicU64::new(0);
+        Ok(Arc::new(BlockFile { number, path, bytes, file, windows, warm_reads, cache, _in_use }))
     }
 
     /// Removes a file. Its blocks stay readable while the file is open. The removal need not be
@@ -205,6 +210,8 @@ pub(crate) struct BlockFile {
     /// a second prefetch would waste I/O: the window may be evicted again before most of its values
     /// are needed.
     windows: Box<[AtomicBool]>,
+    /// Number of reads since the last read that missed the page cache.
+    warm_reads: AtomicU64,
     cache: Arc<ValueCache>,
     _in_use: Arc<FileUse>,
 }
@@ -296,6 +303,11 @@ impl Place {
         Ok(bytes)
     }
 
+    /// Whether the cache has the entry of [`Self::cache_values`].
+    pub(crate) fn has_cached_values(&self) -> bool {
+        self.file.cache.contains(self.all_values_id())
+    }
+
     /// Adds all values of the block to the cache, as one entry.
     pub(crate) fn cache_values(&self, values: Bytes) {
         self.file.cache.insert(self.all_values_id(), values);
@@ -305,7 +317,9 @@ impl Place {
     pub(crate) fn read_ahead(&self, bytes: usize) {
         // Prefetch the surrounding part of the file, unless that was done before.
         self.read_surroundings(bytes);
-        self.file.file.read_ahead(self.at.values_offset, bytes as u64);
+        if self.file.warm_reads.load(Ordering::Relaxed) < WARM_READS {
+            self.file.file.read_ahead(self.at.values_offset, bytes as u64);
+        }
     }
 
     /// Starts to prefetch each window of [`WINDOW_BYTES`] that overlaps the block's values, unless
@@ -369,19 +383,23 @@ impl Place {
 
     /// Reads a byte range of the block's values from the page cache, or from the disk if `wait`
     /// permits that. The range is damaged if the read fails, or if `is_valid` rejects the bytes.
-    fn read<W: WaitPolicy>(
+    pub(crate) fn read<W: WaitPolicy>(
         &self,
         range: Range<usize>,
         wait: W,
         is_valid: impl FnOnce(&[u8]) -> bool,
     ) -> Result<Bytes, W::Error> {
-        let BlockFile { file, cache, path, .. } = &*self.file;
+        let BlockFile { file, cache, path, warm_reads, .. } = &*self.file;
         let offset = self.at.values_offset + range.start as u64;
         let timer = cache.metrics.read_seconds.start_timer();
         let read = match file.try_read(offset, range.len()) {
-            Ok(Some(bytes)) => Ok(bytes),
+            Ok(Some(bytes)) => {
+                warm_reads.fetch_add(1, Ordering::Relaxed);
+                Ok(bytes)
+            }
             Ok(None) => {
                 // The range is not in the page cache.
+                warm_reads.store(0, Ordering::Relaxed);
                 if let Err(miss) = wait.permission() {
                     timer.stop_and_discard();
                     return Err(miss);

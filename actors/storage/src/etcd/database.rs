@@ -216,8 +216,7 @@ impl Buckets for EtcdDatabase {
                     if !self.view.survives_compaction(&record) {
                         continue;
                     }
-                    value.clear();
-                    record.database_value().encode_raw(&mut value);
+                    record.encode_database_value(&mut value);
                     visit(&record.database_key(), &value)?;
                 }
             }
@@ -228,6 +227,22 @@ impl Buckets for EtcdDatabase {
                 for (key, value) in self.small_bucket(bucket) {
                     visit(&key, &value)?;
                 }
+            }
+        }
+        Ok(())
+    }
+
+    fn visit_sizes(
+        &self,
+        bucket: &str,
+        mut visit: impl FnMut(&[u8], usize) -> Result<(), Damage>,
+    ) -> Result<(), Damage> {
+        if bucket != KEYS {
+            return self.visit(bucket, |key, value| visit(key, value.len()));
+        }
+        for (record, value_bytes) in self.view.readable_sizes(&self.damaged) {
+            if self.view.survives_compaction(&record) {
+                visit(&record.database_key(), record.database_value_bytes(value_bytes))?;
             }
         }
         Ok(())

@@ -55,6 +55,9 @@ const BLOCK_VERSION: u8 = 1;
 /// `1 / WHOLE_READ_DIVISOR` of their total size. Otherwise each wanted value is read separately.
 const WHOLE_READ_DIVISOR: usize = 8;
 
+/// A scan reads over a gap of this size between two values, which costs less than a system call.
+const GAP_BYTES_MAX: usize = 4096;
+
 impl Block {
     /// The first record's revision.
     pub fn first(&self) -> Revision {
@@ -163,6 +166,49 @@ impl Block {
             if must_copy { Bytes::copy_from_slice(&values[range]) } else { values.slice(range) }
         };
         Ok(slots.iter().map(value).collect())
+    }
+
+    /// Calls `visit` with each index of `slots`, and the value at that slot. `slots` must ascend.
+    /// Neighbouring values share one read, and no value enters the cache.
+    ///
+    /// # Errors
+    /// When one of these values is damaged.
+    pub(super) fn scan_values(
+        &self,
+        slots: &[usize],
+        wait: MayWait,
+        mut visit: impl FnMut(usize, &[u8]),
+    ) -> Result<(), Damage> {
+        let Some(place) = self.place().filter(|place| !place.has_cached_values()) else {
+            let all = self.values(wait)?;
+            for (index, slot) in slots.iter().enumerate() {
+                visit(index, &all[without_checksum(self.value_range(*slot))]);
+            }
+            return Ok(());
+        };
+        let is_near =
+            |a: &usize, b: &usize| self.keys.values_range(a + 1..*b).len() <= GAP_BYTES_MAX;
+        let mut index = 0;
+        for run in slots.chunk_by(is_near) {
+            let span = self.keys.values_range(run[0]..run[run.len() - 1] + 1);
+            let in_span = |slot: usize| {
+                let range = self.value_range(slot);
+                range.start - span.start..range.end - span.start
+            };
+            // As in `value`, a damaged checksum does not cost an empty value.
+            let is_intact = |bytes: &[u8], slot: usize| {
+                let value = &bytes[in_span(slot)];
+                value.len() == CHECKSUM_LEN
+                    || record::checked_value(self.revision(slot), value).is_some()
+            };
+            let are_intact = |bytes: &[u8]| run.iter().all(|slot| is_intact(bytes, *slot));
+            let bytes = place.read(span.clone(), wait, are_intact)?;
+            for slot in run {
+                visit(index, &bytes[without_checksum(in_span(*slot))]);
+                index += 1;
+            }
+        }
+        Ok(())
     }
 
     /// Returns one buffer with all of the block's values and their checksums. Use

@@ -50,6 +50,18 @@ impl View {
         Self { compact_revision: self.revision, is_scrubbed: false, ..self }
     }
 
+    /// The records of [`Self::readable_records`], each with the size of its value instead of the value.
+    pub(crate) fn readable_sizes(
+        &self,
+        damaged: &DamagedValues,
+    ) -> impl Iterator<Item = (Record, usize)> {
+        self.log.blocks_from(Revision::ZERO).flat_map(move |LogBlock { block, .. }| {
+            let slots =
+                (0..block.len()).filter(|slot| !damaged.lost.contains(&block.revision(*slot)));
+            slots.map(|slot| (block.record_keys(slot), block.value_bytes(slot)))
+        })
+    }
+
     /// All records whose values are not lost, in revision order. Damage that is not in `damaged`
     /// gives an error.
     pub(crate) fn readable_records(

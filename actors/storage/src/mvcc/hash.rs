@@ -4,7 +4,6 @@
 //! record in the database.
 
 use bytes::Bytes;
-use prost::Message;
 
 use super::reader::ReadError;
 use super::record::Record;
@@ -92,13 +91,14 @@ impl View {
         // a deletion at `upto` like an existing key.
         let visible_at = if has_keys || keeps_deletion { upto } else { compact_revision };
         let mut hash = crc32c::crc32c(BUCKET);
+        let mut buffer = Vec::new();
         for record in self.records_from(Revision::ZERO, wait) {
             let record = record?;
             if record.revision.main > upto {
                 break;
             }
             if record.revision.main > compact_revision || self.is_found_at(&record, visible_at) {
-                hash = append(hash, &record);
+                hash = append(hash, &record, &mut buffer);
             }
         }
         Ok(HashKv {
@@ -116,8 +116,9 @@ impl View {
     /// When a value is damaged.
     pub fn hash(&self, wait: MayWait) -> Result<u32, Damage> {
         let mut hash = crc32c::crc32c(BUCKET);
+        let mut buffer = Vec::new();
         for record in self.records_from(Revision::ZERO, wait) {
-            hash = append(hash, &record?);
+            hash = append(hash, &record?, &mut buffer);
         }
         Ok(hash)
     }
@@ -131,7 +132,8 @@ impl View {
 }
 
 /// Extends `hash` by a record, encoded as in etcd's database.
-fn append(hash: u32, record: &Record) -> u32 {
+fn append(hash: u32, record: &Record, buffer: &mut Vec<u8>) -> u32 {
     let hash = crc32c::crc32c_append(hash, &record.database_key());
-    crc32c::crc32c_append(hash, &record.database_value().encode_to_vec())
+    record.encode_database_value(buffer);
+    crc32c::crc32c_append(hash, buffer)
 }

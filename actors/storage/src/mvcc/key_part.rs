@@ -31,6 +31,7 @@ const ENDS_LEN: usize = 8;
 /// Indexes of the columns that are read without decoding the whole row; see [`to_row`].
 const MAIN: usize = 0;
 const SUB: usize = 1;
+const VERSION: usize = 5;
 const VALUES_END: usize = 7;
 
 type Row = [u64; 8];
@@ -200,6 +201,10 @@ impl KeyPart {
         to_revision(self.base, self.rows.get(slot, MAIN), self.rows.get(slot, SUB))
     }
 
+    pub(super) fn version(&self, slot: usize) -> u64 {
+        self.rows.get(slot, VERSION)
+    }
+
     pub(super) fn key(&self, slot: usize) -> &SharedKey {
         &self.keys[slot]
     }
@@ -266,7 +271,7 @@ impl KeyPart {
         if count == 0 { 0 } else { self.rows.get(count - 1, VALUES_END) as usize }
     }
 
-    fn fields(&self, slot: usize) -> Fields {
+    pub(super) fn fields(&self, slot: usize) -> Fields {
         to_fields(self.rows.row(slot), self.base)
     }
 }

@@ -22,6 +22,7 @@ mod loader;
 mod log;
 mod number_table;
 mod operation;
+mod pair;
 mod pieces;
 mod reader;
 mod record;
@@ -31,6 +32,7 @@ mod shortcuts;
 mod store;
 mod txn;
 mod value_order;
+mod value_reads;
 mod view;
 
 #[cfg(test)]

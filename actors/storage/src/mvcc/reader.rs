@@ -1,16 +1,19 @@
 //! Range reads at the newest or an older revision.
 
-use std::borrow::Borrow;
+use std::cmp::Ordering;
 
 use bytes::Bytes;
 use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use castd_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use castd_proto::mvccpb::KeyValue;
 
 use super::block::Slot;
 use super::index::{Entry, Index};
-use super::log::{BLOCKS_AHEAD, RevisionLog};
-use super::record::Record;
+use super::log::{LogBlock, RevisionLog};
+use super::pair::Pair;
+use super::record::{Fields, Record};
 use super::shortcuts::Shortcuts;
+use super::value_reads::{WantedValue, read_values};
 use crate::block_file::WaitPolicy;
 use crate::damage::Damage;
 use crate::{Error, KeyRange, Revision};
@@ -32,14 +35,6 @@ impl From<Damage> for ReadError {
         Self::Value(damage)
     }
 }
-
-/// A read that must not block copies at most this many bytes from block files, even if they are in
-/// the page cache.
-const COPIED_BYTES_MAX: usize = 1 << 20;
-
-/// A read that touches this many blocks is probably one page of a paginated list. The next page
-/// usually needs the neighbouring values, so they are prefetched.
-const LIST_BLOCKS_MIN: usize = 4;
 
 /// Maximum number of key-value pairs that a read with a memory limit collects, before filtering and
 /// sorting. At this number, the read gives up, and the pairs are instead read while the response is
@@ -71,29 +66,33 @@ pub(super) struct Reader<'a> {
     pub(super) is_for_write: bool,
 }
 
-/// A record that a read has found. For a record from the log, `at` is its block and slot, and its
-/// value is read later. For a record of the current batch, `at` is `None`, and the value is present
-/// already.
-pub(super) struct Found<'a> {
-    pub(super) record: Record,
-    at: Option<Slot<'a>>,
+/// Where a record is.
+#[derive(Clone, Copy, Debug)]
+enum Location<'a> {
+    Log(Slot<'a>),
+    Batch(&'a Record),
 }
 
-impl<'a> From<Slot<'a>> for Found<'a> {
-    fn from((block, slot): Slot<'a>) -> Self {
-        Self { record: block.record_keys(slot), at: Some((block, slot)) }
+impl<'a> Location<'a> {
+    fn fields(self) -> Fields {
+        match self {
+            Self::Log((block, slot)) => block.keys().fields(slot),
+            Self::Batch(record) => Fields::of(record),
+        }
     }
-}
 
-impl Found<'_> {
-    /// Approximate size of the key-value pair in a response.
-    fn size_bytes(&self, has_value: bool) -> usize {
-        /// An estimate for the pair's revisions, version and lease.
-        const NUMBERS_BYTES: usize = 32;
-        let value_bytes =
-            self.at.map_or(self.record.value.len(), |(block, slot)| block.value_bytes(slot));
-        let bytes_without_value = NUMBERS_BYTES + self.record.key.len();
-        if has_value { bytes_without_value + value_bytes } else { bytes_without_value }
+    fn key(self) -> &'a [u8] {
+        match self {
+            Self::Log((block, slot)) => block.key(slot),
+            Self::Batch(record) => &record.key,
+        }
+    }
+
+    fn value_bytes(self) -> usize {
+        match self {
+            Self::Log((block, slot)) => block.value_bytes(slot),
+            Self::Batch(record) => record.value.len(),
+        }
     }
 }
 
@@ -104,10 +103,10 @@ impl<'a> Reader<'a> {
         revision: Revision,
         wait: W,
     ) -> Result<Option<Record>, W::Error> {
-        let Some(found) = self.find(revision) else { return Ok(None) };
-        match found.at {
-            Some(at) => self.read_record(at, wait).map(Some),
-            None => Ok(Some(found.record)),
+        match self.locate(revision) {
+            Some(Location::Log(at)) => self.read_record(at, wait).map(Some),
+            Some(Location::Batch(record)) => Ok(Some(record.clone())),
+            None => Ok(None),
         }
     }
 
@@ -120,33 +119,44 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Looks up the record at `revision` in the current batch or in the log. Reads no value from
-    /// the disk.
-    fn find(&self, revision: Revision) -> Option<Found<'a>> {
+    /// Looks up the record at `revision` in the current batch or in the log.
+    fn locate(&self, revision: Revision) -> Option<Location<'a>> {
         let is_pending = self.pending.first().is_some_and(|first| first.revision <= revision);
         if is_pending {
             let at = self.pending.binary_search_by_key(&revision, |record| record.revision).ok()?;
-            return Some(Found { record: self.pending[at].clone(), at: None });
+            return Some(Location::Batch(&self.pending[at]));
         }
         let (entry, slot) = self.log.find(revision)?;
-        Some(Found::from((&*entry.block, slot)))
+        Some(Location::Log((&entry.block, slot)))
     }
 
     /// Given a key's `newest` index entry, returns the revision of the record that was current at
     /// `revision`. Returns `None` if the key did not exist then.
     pub(super) fn find_at(&self, newest: Entry, revision: i64) -> Option<Revision> {
-        self.find_upto(newest, Revision::end_of(revision))
+        self.entry_upto(newest, Revision::end_of(revision)).map(|entry| entry.revision)
     }
 
-    /// Given a key's `newest` index entry, returns the revision of the key's last record at or
-    /// before `upto`. Returns `None` if the key did not exist then. Unlike in [`Self::find_at`],
-    /// this point can be in the middle of a transaction.
-    pub(super) fn find_upto(&self, newest: Entry, upto: Revision) -> Option<Revision> {
-        if newest.revision <= upto {
-            return newest.is_live().then_some(newest.revision);
-        }
-        let record = self.walk_back(newest.revision, upto).last()?;
-        (record.revision <= upto && !record.is_tombstone()).then_some(record.revision)
+    /// Given a key's `newest` index entry, returns the key's entry just after the change `upto`, which
+    /// can be in the middle of a transaction. Returns `None` if the key did not exist then.
+    fn entry_upto(&self, newest: Entry, upto: Revision) -> Option<Entry> {
+        let entry = if newest.revision <= upto {
+            newest
+        } else {
+            self.walk_back(newest.revision, upto).last()?
+        };
+        (entry.revision <= upto && entry.is_live()).then_some(entry)
+    }
+
+    /// The pairs of `range` just after the change `upto`, in key order.
+    pub(super) fn pairs(
+        self,
+        range: &'a KeyRange,
+        upto: Revision,
+    ) -> impl Iterator<Item = Pair<'a>> {
+        let live_only = upto >= self.last_change;
+        self.index.iter(range, live_only).filter_map(move |(key, newest)| {
+            Some(Pair { key, entry: self.entry_upto(newest, upto)? })
+        })
     }
 
     /// Iterates over a key's records from newer to older, starting at revision `newest`. The last
@@ -156,25 +166,29 @@ impl<'a> Reader<'a> {
         &self,
         newest: Revision,
         upto: Revision,
-    ) -> impl Iterator<Item = Record> {
-        let record_at = |revision: Revision| self.find(revision).map(|found| found.record);
-        std::iter::successors(record_at(newest), move |current| {
-            if current.revision <= upto || current.previous == Revision::ZERO {
+    ) -> impl Iterator<Item = Entry> {
+        let with_fields = |location: Location<'a>| (location, location.fields());
+        let first = self.locate(newest).map(with_fields);
+        let records = std::iter::successors(first, move |(location, fields)| {
+            let previous = fields.previous();
+            if fields.revision <= upto || previous == Revision::ZERO {
                 return None;
             }
             // In the first step, try to jump to the key's earliest shortcut after `upto`.
-            let is_first_step = current.revision == newest;
-            if is_first_step && current.previous > upto {
-                let shortcuts = self.shortcuts.after(&current.key, upto);
+            let is_first_step = fields.revision == newest;
+            if is_first_step && previous > upto {
+                let key = location.key();
+                let shortcuts = self.shortcuts.after(key, upto);
                 let older = shortcuts.take_while(|revision| *revision < newest);
+                let mut found = older.filter_map(|revision| self.locate(revision));
                 // Shortcuts are stored by the hash of the key, so some may belong to other keys.
-                let shortcut = older.filter_map(record_at).find(|found| found.key == current.key);
-                if shortcut.is_some() {
-                    return shortcut;
+                if let Some(shortcut) = found.find(|shortcut| shortcut.key() == key) {
+                    return Some(with_fields(shortcut));
                 }
             }
-            record_at(current.previous)
-        })
+            self.locate(previous).map(with_fields)
+        });
+        records.map(|(_, fields)| fields.entry())
     }
 
     /// Checks that `revision` can be read.
@@ -253,47 +267,78 @@ impl<'a> Reader<'a> {
         let too_many = if is_limited { CANDIDATES_MAX.min(*left_bytes + 1) } else { usize::MAX };
         let range = KeyRange::new(&request.key, &request.range_end);
         let pairs_max = candidates_max(request).min(too_many);
-        let mut found = self.find_all(&range, request.revision, pairs_max);
-        if found.len() == too_many {
+        let mut pairs = self.first_pairs(&range, self.last_visible(request), pairs_max);
+        if pairs.len() == too_many {
             return Ok(None);
         }
-        found.retain(|found| passes_filters(request, || &found.record));
-        let size_bytes = |found: &[Found<'_>], has_values: bool| -> usize {
-            found.iter().map(|found| found.size_bytes(has_values)).sum()
-        };
-        let sorts_by_value = request.sort_target == SortTarget::Value as i32;
-        if sorts_by_value {
-            if size_bytes(&found, true) > *left_bytes {
+        pairs.retain(|pair| pair.passes_filters(request));
+        if request.sort_target() == SortTarget::Value {
+            let has_values = true;
+            let mut room_bytes = *left_bytes;
+            let read = self.read_within(&pairs, has_values, &mut room_bytes, wait);
+            let Some(kvs) = read.map_err(ReadError::Value)? else { return Ok(None) };
+            let mut with_values: Vec<(Pair<'_>, KeyValue)> = pairs.into_iter().zip(kvs).collect();
+            sort(&mut with_values, request, |(_, a), (_, b)| a.value.cmp(&b.value));
+            pairs = with_values.into_iter().map(|(pair, _)| pair).collect();
+        } else if request.sort_target() != SortTarget::Key {
+            let number = |pair: &Pair<'_>| pair.sort_number(request.sort_target());
+            sort(&mut pairs, request, |a, b| number(a).cmp(&number(b)));
+        } else if !is_in_key_order(request) {
+            pairs.reverse();
+        }
+        let limit = usize::try_from(request.limit).unwrap_or(0);
+        let more = limit > 0 && pairs.len() > limit;
+        if more {
+            pairs.truncate(limit);
+        }
+        let kvs = self.read_within(&pairs, !request.keys_only, left_bytes, wait);
+        let kvs = kvs.map_err(ReadError::Value)?;
+        Ok(kvs.map(|kvs| RangeResponse { header: None, kvs, more, count: 0 }))
+    }
+
+    /// Copies `pairs` for a response, and subtracts their size from `left_bytes`, unless that is
+    /// `usize::MAX`. Returns `None` if they do not fit.
+    fn read_within<W: WaitPolicy>(
+        &self,
+        pairs: &[Pair<'_>],
+        has_values: bool,
+        left_bytes: &mut usize,
+        wait: W,
+    ) -> Result<Option<Vec<KeyValue>>, W::Error> {
+        /// An estimate for a pair's revisions, version and lease.
+        const NUMBERS_BYTES: usize = 32;
+        let mut size_bytes = 0;
+        let mut in_log = Vec::new();
+        let mut in_batch = Vec::new();
+        for (target, pair) in pairs.iter().enumerate() {
+            size_bytes += NUMBERS_BYTES + pair.key.len();
+            if has_values {
+                let location = self.locate(pair.entry.revision).expect("a pair has its record");
+                size_bytes += location.value_bytes();
+                match location {
+                    Location::Log(at) => in_log.push(WantedValue { at, target }),
+                    Location::Batch(record) => in_batch.push((target, record)),
+                }
+            }
+            if size_bytes > *left_bytes {
                 return Ok(None);
             }
-            read_values(&mut found, wait).map_err(ReadError::Value)?;
         }
-        sort(&mut found, request);
-        let limit = usize::try_from(request.limit).unwrap_or(0);
-        let more = limit > 0 && found.len() > limit;
-        if more {
-            found.truncate(limit);
+        if *left_bytes < usize::MAX {
+            *left_bytes -= size_bytes;
         }
-        if is_limited {
-            let response_bytes = size_bytes(&found, !request.keys_only);
-            let Some(left) = left_bytes.checked_sub(response_bytes) else { return Ok(None) };
-            *left_bytes = left;
-        }
-        if request.keys_only {
-            // Clear the values that are already present: in records of the current batch, and in
-            // records that were sorted by value.
-            for found in &mut found {
-                found.record.value = Bytes::new();
-            }
-        } else if let [Found { record, at: Some(at) }] = &mut found[..]
+        if let ([_], [only]) = (pairs, &in_log[..])
             && self.is_for_write
         {
-            *record = self.read_record(*at, wait).map_err(ReadError::Value)?;
-        } else if !sorts_by_value {
-            read_values(&mut found, wait).map_err(ReadError::Value)?;
+            return Ok(Some(vec![self.read_record(only.at, wait)?.into_key_value()]));
         }
-        let kvs = found.into_iter().map(|found| found.record.into_key_value()).collect();
-        Ok(Some(RangeResponse { header: None, kvs, more, count: 0 }))
+        let mut kvs: Vec<KeyValue> =
+            pairs.iter().map(|pair| pair.with_value(Bytes::new())).collect();
+        for (target, record) in in_batch {
+            kvs[target].value = record.value.clone();
+        }
+        read_values(&mut in_log, wait, |target, value| kvs[target].value = value)?;
+        Ok(Some(kvs))
     }
 
     /// Number of keys in `range` at `revision`. Costs O(log n) at the newest revision. For an older
@@ -327,50 +372,38 @@ impl<'a> Reader<'a> {
         }
         // The key existed at `revision` if any visited put has a create revision at or before
         // `revision`. Often one of the newest puts shows this, which ends the search early.
-        let proves_existence =
-            |record: Record| !record.is_tombstone() && record.create_revision <= revision;
-        self.walk_back(newest.revision, upto).any(proves_existence)
+        let proves_existence = |entry: Entry| entry.is_live() && entry.create_revision <= revision;
+        proves_existence(newest) || self.walk_back(newest.revision, upto).any(proves_existence)
     }
 
     /// Number of keys created in `range` after `revision`, minus the number of keys deleted.
     fn growth_since(&self, range: &KeyRange, revision: i64) -> i64 {
         let from = Revision::start_of(revision + 1);
-        let pending = self.pending.iter().filter(|record| record.revision >= from).cloned();
-        self.log
-            .keys_from(from)
-            .chain(pending)
-            .filter(|record| range.contains(&record.key))
-            .map(|record| {
-                let is_creation = record.version == 1;
-                i64::from(is_creation) - i64::from(record.is_tombstone())
-            })
-            .sum()
+        let mut growth = 0;
+        // Most records are updates, whose keys need not be loaded.
+        let mut add = |version: u64, location: Location<'_>| match version {
+            0 if range.contains(location.key()) => growth -= 1,
+            1 if range.contains(location.key()) => growth += 1,
+            _ => {}
+        };
+        for LogBlock { block, .. } in self.log.blocks_from(from) {
+            for slot in block.lower_bound(from)..block.len() {
+                add(block.keys().version(slot), Location::Log((block, slot)));
+            }
+        }
+        for record in self.pending.iter().filter(|record| record.revision >= from) {
+            add(record.version.unsigned_abs(), Location::Batch(record));
+        }
+        growth
     }
 
-    /// The first `max` pairs of `range` at `revision`, in key order.
-    fn find_all(&self, range: &KeyRange, revision: i64, max: usize) -> Vec<Found<'a>> {
+    /// The first `max` of [`Self::pairs`].
+    fn first_pairs(self, range: &'a KeyRange, upto: Revision, max: usize) -> Vec<Pair<'a>> {
         if let KeyRange::Single(key) = range {
-            let entry = self.index.get(key);
-            let found = entry.and_then(|entry| self.find_pair(entry, revision));
-            return found.into_iter().collect();
+            let entry = self.index.get(key).and_then(|newest| self.entry_upto(newest, upto));
+            return entry.map(|entry| Pair { key, entry }).into_iter().collect();
         }
-        if self.is_newest(revision) {
-            let live = self.index.iter_live(range).take(max);
-            return live.filter_map(|(_, entry)| self.find_pair(entry, revision)).collect();
-        }
-        let entries = self.index.iter_range(range);
-        let found = entries.filter_map(|(_, entry)| self.find_pair(entry, revision));
-        found.take(max).collect()
-    }
-
-    /// Given a key's newest index `entry`, finds the key's record at `revision`; `None` if the key
-    /// did not exist then.
-    fn find_pair(&self, entry: Entry, revision: i64) -> Option<Found<'a>> {
-        if !self.is_newest(revision) {
-            let record_revision = self.find_at(entry, revision)?;
-            return self.find(record_revision);
-        }
-        if entry.is_live() { self.find(entry.revision) } else { None }
+        self.pairs(range, upto).take(max).collect()
     }
 
     /// Whether a request's `revision` refers to the newest revision. As in etcd, 0 and negative
@@ -378,58 +411,6 @@ impl<'a> Reader<'a> {
     fn is_newest(&self, revision: i64) -> bool {
         revision <= 0 || revision == self.revision
     }
-}
-
-/// Reads the values of the found records, block by block.
-pub(super) fn read_values<W: WaitPolicy>(found: &mut [Found<'_>], wait: W) -> Result<(), W::Error> {
-    // A read that must not block refuses to copy many bytes from block files.
-    if let Err(miss) = wait.permission()
-        && saved_bytes(found) > COPIED_BYTES_MAX
-    {
-        return Err(miss);
-    }
-    // Fast path for a single record.
-    if let [Found { record, at: Some((block, slot)) }] = found {
-        record.value = block.value(*slot, wait)?;
-        return Ok(());
-    }
-    // `order` lists the positions in `found` that still lack their value. Sorting them by revision
-    // makes the records of each block adjacent.
-    let mut order: Vec<usize> = (0..found.len()).filter(|n| found[*n].at.is_some()).collect();
-    order.sort_by_key(|n| found[*n].record.revision);
-    let block_of = |n: usize| found[n].at.map(|(block, _)| std::ptr::from_ref(block));
-    // Each group has the positions of the records of one block.
-    let groups: Vec<&[usize]> = order.chunk_by(|a, b| block_of(*a) == block_of(*b)).collect();
-    let mut slots = Vec::new();
-    for (number, group) in groups.iter().enumerate() {
-        let Some((block, _)) = found[group[0]].at else { continue };
-        // Prefetch a later block, if more than one of its values is needed.
-        if wait.may_wait()
-            && let Some(later_group) = groups.get(number + BLOCKS_AHEAD)
-            && let Some((later_block, _)) = found[later_group[0]].at
-            && later_group.len() > 1
-        {
-            later_block.read_ahead();
-        }
-        // This is probably one page of a list, so prefetch the values for the next page.
-        if wait.may_wait() && groups.len() >= LIST_BLOCKS_MIN {
-            block.read_surroundings();
-        }
-        // Read all wanted values of this block with one call.
-        slots.clear();
-        slots.extend(group.iter().filter_map(|n| found[*n].at.map(|(_, slot)| slot)));
-        for (n, value) in group.iter().zip(block.values_at(&slots, wait)?) {
-            found[*n].record.value = value;
-        }
-    }
-    Ok(())
-}
-
-/// Total size of the records in `found` whose values are stored in block files.
-fn saved_bytes(found: &[Found<'_>]) -> usize {
-    let slots = found.iter().filter_map(|found| found.at);
-    let saved = slots.filter(|(block, _)| block.place().is_some());
-    saved.map(|(block, slot)| block.record_bytes(slot)).sum()
 }
 
 /// Maximum number of pairs to collect for a request. Normally this is the limit plus one, because
@@ -455,42 +436,14 @@ fn has_filters(request: &RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-/// Whether a record passes the request's filters on the mod revision and the create revision. Calls
-/// `record` to get the record only if the request has such filters.
-pub(super) fn passes_filters<R: Borrow<Record>>(
+/// Sorts in the direction that the request asks for. Ties stay in key order.
+pub(super) fn sort<T>(
+    items: &mut [T],
     request: &RangeRequest,
-    record: impl FnOnce() -> R,
-) -> bool {
-    if !has_filters(request) {
-        return true;
-    }
-    // A bound of 0 means that the filter is not set.
-    let is_at_most = |bound: i64, value: i64| bound == 0 || value <= bound;
-    let is_at_least = |bound: i64, value: i64| bound == 0 || value >= bound;
-    let &Record { revision, create_revision, .. } = record().borrow();
-    is_at_most(request.max_mod_revision, revision.main)
-        && is_at_least(request.min_mod_revision, revision.main)
-        && is_at_most(request.max_create_revision, create_revision)
-        && is_at_least(request.min_create_revision, create_revision)
-}
-
-/// Sorts as the request asks. Ties stay in key order.
-fn sort(found: &mut [Found<'_>], request: &RangeRequest) {
-    if is_in_key_order(request) {
-        return;
-    }
-    let target = request.sort_target();
+    compare: impl Fn(&T, &T) -> Ordering,
+) {
     let descends = request.sort_order() == SortOrder::Descend;
-    let compare = |a: &Record, b: &Record| match target {
-        SortTarget::Key => a.key.cmp(&b.key),
-        SortTarget::Version => a.version.cmp(&b.version),
-        SortTarget::Create => a.create_revision.cmp(&b.create_revision),
-        SortTarget::Mod => a.revision.main.cmp(&b.revision.main),
-        SortTarget::Value => a.value.cmp(&b.value),
-    };
-    found.sort_by(|a, b| {
-        if descends { compare(&b.record, &a.record) } else { compare(&a.record, &b.record) }
-    });
+    items.sort_by(|a, b| if descends { compare(b, a) } else { compare(a, b) });
 }
 
 /// Converts a count to `i64`, which etcd's responses use for counts.

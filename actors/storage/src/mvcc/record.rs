@@ -4,6 +4,8 @@ use bytes::Bytes;
 use castd_bbolt::etcd::RecordKey;
 use smallvec::SmallVec;
 
+use super::index::Entry;
+use super::pair::Pair;
 use crate::Revision;
 use crate::codec;
 
@@ -77,15 +79,26 @@ impl Record {
             .map(|key| (Revision::new(key.revision, key.number), key.is_tombstone))
     }
 
-    /// The value of the record in etcd's database.
-    pub(crate) fn database_value(&self) -> castd_proto::mvccpb::KeyValue {
+    /// Replaces the content of `out` by the value of the record in etcd's database.
+    pub(crate) fn encode_database_value(&self, out: &mut Vec<u8>) {
+        let pair = self.database_pair();
+        out.clear();
+        pair.encode_head(self.value.len(), out);
+        out.extend_from_slice(&self.value);
+        pair.encode_tail(out);
+    }
+
+    /// Size of the value of the record in etcd's database, if its own value has `value_bytes`.
+    pub(crate) fn database_value_bytes(&self, value_bytes: usize) -> usize {
+        self.database_pair().encoded_bytes(value_bytes)
+    }
+
+    fn database_pair(&self) -> Pair<'_> {
         // For a deletion, etcd stores only the key. A record with the empty key is the placeholder
         // from `--bump-revision` (see `bump_pair`), for which etcd stores an empty value.
-        if self.is_tombstone() || self.key.is_empty() {
-            castd_proto::mvccpb::KeyValue { key: self.key.clone(), ..Default::default() }
-        } else {
-            self.to_key_value()
-        }
+        let is_bare = self.is_tombstone() || self.key.is_empty();
+        let entry = if is_bare { Entry::default() } else { Fields::of(self).entry() };
+        Pair { key: &self.key, entry }
     }
 }
 
@@ -144,17 +157,21 @@ impl Fields {
         Revision::new(main, self.previous_sub)
     }
 
-    /// Builds a record from these fields and `key`, with an empty value.
-    pub(super) fn into_record(self, key: Bytes) -> Record {
-        Record {
+    /// The record as the index describes it.
+    pub(super) fn entry(&self) -> Entry {
+        Entry {
             revision: self.revision,
-            previous: self.previous(),
             create_revision: revision_at_distance(self.revision.main, self.create_distance),
             version: self.version.cast_signed(),
             lease: self.lease,
-            key,
-            value: Bytes::new(),
         }
+    }
+
+    /// Builds a record from these fields and `key`, with an empty value.
+    pub(super) fn into_record(self, key: Bytes) -> Record {
+        let Entry { revision, create_revision, version, lease } = self.entry();
+        let previous = self.previous();
+        Record { revision, previous, create_revision, version, lease, key, value: Bytes::new() }
     }
 
     /// Appends the record without its value to `out`.

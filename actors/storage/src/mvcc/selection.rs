@@ -6,8 +6,10 @@ use castd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 use super::allowance::Selection;
 use super::block::Slot;
-use super::reader::{candidates_max, is_in_key_order, passes_filters};
+use super::pair::Pair;
+use super::reader::{candidates_max, is_in_key_order, sort};
 use super::value_order::sort_by_value;
+use super::value_reads::{WantedValue, scan_values};
 use super::view::View;
 use crate::block_file::MayWait;
 use crate::damage::Damage;
@@ -40,16 +42,8 @@ impl Selection {
         if sees_whole_transaction {
             view.reader().count(&range, self.upto.main)
         } else {
-            self.revisions(view, &range).count() as i64
+            view.reader().pairs(&range, self.upto).count() as i64
         }
-    }
-
-    /// Looks at the store as it was just after the change `self.upto`. Yields the revision of the
-    /// current record of each key in `range`.
-    fn revisions<'a>(&self, view: &'a View, range: &'a KeyRange) -> impl Iterator<Item = Revision> {
-        let reader = view.reader();
-        let upto = self.upto;
-        view.index.iter_range(range).filter_map(move |(_, entry)| reader.find_upto(entry, upto))
     }
 
     /// The pairs of `range` that pass the filters, in the order of their keys.
@@ -57,50 +51,61 @@ impl Selection {
         &'a self,
         view: &'a View,
         range: &'a KeyRange,
-    ) -> impl Iterator<Item = Slot<'a>> {
-        self.revisions(view, range)
-            .take(candidates_max(&self.request))
-            .filter_map(|revision| view.slot(revision))
-            .filter(|(block, slot)| passes_filters(&self.request, || block.record_keys(*slot)))
+    ) -> impl Iterator<Item = Pair<'a>> {
+        let pairs = view.reader().pairs(range, self.upto).take(candidates_max(&self.request));
+        pairs.filter(|pair| pair.passes_filters(&self.request))
     }
 
-    /// The key-value pairs of `range` that pass the filters, sorted as the request asks. Ties stay
-    /// in the order of their keys.
-    pub(super) fn sorted<'a>(
-        &'a self,
-        view: &'a View,
-        range: &'a KeyRange,
-        wait: MayWait,
-    ) -> Result<Vec<Slot<'a>>, Damage> {
-        let mut slots: Vec<Slot<'a>> = self.candidates(view, range).collect();
+    /// The revisions of the pairs that pass the filters, sorted as the request asks. Ties stay in the
+    /// order of their keys.
+    pub(super) fn sorted(&self, view: &View, wait: MayWait) -> Result<Vec<Revision>, Damage> {
+        let range = self.range_from(&self.request.key);
+        let pairs = self.candidates(view, &range);
         let descends = self.request.sort_order() == SortOrder::Descend;
-        let target = self.request.sort_target();
-        if descends && target != SortTarget::Key {
-            // A descending sort is an ascending sort followed by a reversal. Reverse the input too,
-            // so that ties end up in ascending key order.
-            slots.reverse();
-        }
-        match target {
-            SortTarget::Key => {}
-            SortTarget::Version => {
-                slots.sort_by_cached_key(|(block, at)| block.record_keys(*at).version)
+        let mut revisions: Vec<Revision> = match self.request.sort_target() {
+            SortTarget::Key => pairs.map(|pair| pair.entry.revision).collect(),
+            SortTarget::Value => {
+                let mut slots: Vec<Slot<'_>> =
+                    pairs.map(|pair| view.slot_of(pair.entry.revision)).collect();
+                if descends {
+                    // The result is reversed below, and ties must end up in ascending key order.
+                    slots.reverse();
+                }
+                sort_by_value(&mut slots, |slots, visit| visit_values(slots, wait, visit))?;
+                slots.into_iter().map(|(block, slot)| block.revision(slot)).collect()
             }
-            SortTarget::Create => {
-                slots.sort_by_cached_key(|(block, at)| block.record_keys(*at).create_revision)
+            target => {
+                let mut numbered: Vec<(i64, Revision)> =
+                    pairs.map(|pair| (pair.sort_number(target), pair.entry.revision)).collect();
+                sort(&mut numbered, &self.request, |(a, _), (b, _)| a.cmp(b));
+                return Ok(numbered.into_iter().map(|(_, revision)| revision).collect());
             }
-            SortTarget::Mod => slots.sort_by_cached_key(|(block, at)| block.revision(*at).main),
-            SortTarget::Value => sort_by_value(&mut slots, |(block, at)| block.value(at, wait))?,
-        }
+        };
         if descends {
-            slots.reverse();
+            revisions.reverse();
         }
-        Ok(slots)
+        Ok(revisions)
     }
+}
+
+/// Calls `visit` with each index of `slots`, and the value there, in any order.
+fn visit_values(
+    slots: &[Slot<'_>],
+    wait: MayWait,
+    visit: impl FnMut(usize, &[u8]),
+) -> Result<(), Damage> {
+    let wanted = slots.iter().enumerate().map(|(target, &at)| WantedValue { at, target });
+    scan_values(&mut wanted.collect::<Vec<WantedValue<'_>>>(), wait, visit)
 }
 
 impl View {
     /// The block and slot of the record at `revision`, unless compaction has freed the record.
     pub(super) fn slot(&self, revision: Revision) -> Option<Slot<'_>> {
         self.log.find(revision).map(|(found, slot)| (&*found.block, slot))
+    }
+
+    /// The block and slot of a selected pair.
+    pub(super) fn slot_of(&self, revision: Revision) -> Slot<'_> {
+        self.slot(revision).expect("the view has each selected pair")
     }
 }

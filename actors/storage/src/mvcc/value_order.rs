@@ -9,7 +9,8 @@
 use std::cmp::{Ordering, Reverse};
 use std::ops::Range;
 
-use bytes::Bytes;
+/// Number of values that one call reads.
+const READ_VALUES: usize = 16_384;
 
 /// Maximum number of bytes in a [`Head`].
 const HEAD_LEN: usize = 24;
@@ -68,10 +69,11 @@ fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     rest_start + byte_pairs.take_while(|(a, b)| a == b).count()
 }
 
-/// Sorts `items` by the values that `read` returns. The sort is stable.
+/// Sorts `items` by their values. The sort is stable. `read` passes each index of the given items to
+/// its second argument, with the value of that item, in any order.
 pub(super) fn sort_by_value<T: Copy, E>(
     items: &mut [T],
-    mut read: impl FnMut(T) -> Result<Bytes, E>,
+    mut read: impl FnMut(&[T], &mut dyn FnMut(usize, &[u8])) -> Result<(), E>,
 ) -> Result<(), E> {
     // The ranges of `items` that still need sorting.
     let mut unsorted: Vec<Range<usize>> = Vec::new();
@@ -82,10 +84,11 @@ pub(super) fn sort_by_value<T: Copy, E>(
         let mut start = range.start;
         let group = &mut items[range];
         // Sort the group by rank: a short sort key that places each value relative to the pivot.
-        let pivot = read(group[group.len() / 2])?;
-        let mut ranked: Vec<(Rank, T)> = Vec::with_capacity(group.len());
-        for item in group.iter() {
-            ranked.push((Rank::new(&read(*item)?, &pivot), *item));
+        let mut pivot = Vec::new();
+        read(&[group[group.len() / 2]], &mut |_, value| pivot = value.to_vec())?;
+        let mut ranked: Vec<(Rank, T)> = group.iter().map(|item| (Rank::Equal, *item)).collect();
+        for (items, ranked) in group.chunks(READ_VALUES).zip(ranked.chunks_mut(READ_VALUES)) {
+            read(items, &mut |index, value| ranked[index].0 = Rank::new(value, &pivot))?;
         }
         ranked.sort_by_key(|(rank, _)| *rank);
         for (place, (_, item)) in group.iter_mut().zip(&ranked) {
@@ -109,6 +112,16 @@ mod tests {
 
     use super::*;
 
+    fn sort_with(items: &mut [usize], mut value_of: impl FnMut(usize) -> Vec<u8>) {
+        let sorted = sort_by_value(items, |items, visit| {
+            for (index, item) in items.iter().enumerate().rev() {
+                visit(index, &value_of(*item));
+            }
+            Ok::<_, ()>(())
+        });
+        sorted.unwrap();
+    }
+
     proptest! {
         #[test]
         fn sort_by_value_matches_a_stable_sort(
@@ -117,10 +130,10 @@ mod tests {
             let value = |runs: &Vec<(u8, usize)>| {
                 runs.iter().flat_map(|(byte, len)| vec![*byte; *len]).collect()
             };
-            let values: Vec<Bytes> = runs.iter().map(value).collect();
+            let values: Vec<Vec<u8>> = runs.iter().map(value).collect();
             let mut sorted: Vec<usize> = (0..values.len()).collect();
             let mut expected = sorted.clone();
-            sort_by_value(&mut sorted, |at| Ok::<_, ()>(values[at].clone())).unwrap();
+            sort_with(&mut sorted, |at| values[at].clone());
             expected.sort_by_key(|at| &values[*at]);
             prop_assert_eq!(sorted, expected);
         }
@@ -128,13 +141,13 @@ mod tests {
 
     #[test]
     fn values_with_a_long_common_prefix_are_read_once() {
-        let mut items: Vec<usize> = (0..10_000).collect();
+        let mut items: Vec<usize> = (0..2 * READ_VALUES + 1).collect();
         let mut reads: usize = 0;
-        sort_by_value(&mut items, |n| {
+        sort_with(&mut items, |n| {
             reads += 1;
-            Ok::<_, ()>(format!("{:01000}", n * 7919 % 5000).into())
-        })
-        .unwrap();
+            format!("{:01000}", n * 7919 % 5000).into()
+        });
+        assert!(items.is_sorted_by_key(|n| n * 7919 % 5000));
         assert_eq!(reads, 1 + items.len());
     }
 }

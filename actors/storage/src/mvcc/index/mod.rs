@@ -209,9 +209,8 @@ impl Index {
         &'a self,
         range: &'a KeyRange,
     ) -> impl Iterator<Item = (&'a [u8], Entry)> + 'a {
-        self.iter_from(range.start())
-            .take_while(|(key, _)| !range.is_past(key))
-            .filter(|(key, _)| range.contains(key))
+        let live_only = false;
+        self.iter(range, live_only)
     }
 
     /// The live keys of `range` in order. Skips a long run of deleted keys in O(log n). This
@@ -222,8 +221,17 @@ impl Index {
         range: &'a KeyRange,
     ) -> impl Iterator<Item = (&'a [u8], Entry)> + 'a {
         let live_only = true;
+        self.iter(range, live_only)
+    }
+
+    /// [`Self::iter_live`] if `live_only`, and otherwise [`Self::iter_range`].
+    pub(super) fn iter<'a>(
+        &'a self,
+        range: &'a KeyRange,
+        live_only: bool,
+    ) -> impl Iterator<Item = (&'a [u8], Entry)> + 'a {
         Iter::new(&self.root, range.start(), live_only)
             .take_while(|(key, _)| !range.is_past(key))
-            .filter(|(key, entry)| entry.is_live() && range.contains(key))
+            .filter(move |(_, entry)| entry.is_live() || !live_only)
     }
 }

@@ -17,12 +17,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
 pub use events::EventFilter;
 pub use pairs::RangeSummary;
 
 use super::block::Slot;
+use super::pair::{Pair, begin_field, field_bytes};
 use super::view::View;
 use crate::Revision;
 use crate::block_file::MayWait;
@@ -128,8 +128,7 @@ impl MessagePlan {
     #[must_use]
     pub fn into_field(self, number: u32) -> Self {
         let mut tag_and_length = Vec::new();
-        encode_key(number, WireType::LengthDelimited, &mut tag_and_length);
-        encode_varint(self.size_bytes, &mut tag_and_length);
+        begin_field(number, self.size_bytes as usize, &mut tag_and_length);
         Self::from_encoded(tag_and_length).chain(self)
     }
 
@@ -165,20 +164,9 @@ impl MessagePlan {
     }
 }
 
-/// Encoded size of a length-delimited protobuf field: tag, length and content. The field number
-/// must be below 16, so that the tag takes one byte.
-fn field_bytes(content_bytes: usize) -> usize {
-    1 + encoded_len_varint(content_bytes as u64) + content_bytes
-}
-
 /// Size of a record when it is encoded as a protobuf field of type `KeyValue`. The value counts
 /// only if `has_value` is true.
 fn pair_bytes((block, slot): Slot<'_>, has_value: bool) -> usize {
-    let value_bytes = match block.value_bytes(slot) {
-        // Protobuf omits an empty value.
-        bytes if bytes > 0 && has_value => field_bytes(bytes),
-        _ => 0,
-    };
-    let without_value = block.record_keys(slot).into_key_value();
-    field_bytes(without_value.encoded_len() + value_bytes)
+    let value_bytes = if has_value { block.value_bytes(slot) } else { 0 };
+    field_bytes(Pair::from((block, slot)).encoded_bytes(value_bytes))
 }

@@ -5,14 +5,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use castd_proto::etcdserverpb::RangeRequest;
 
-use super::{MessagePlan, PIECE_BYTES, Part, Position, pair_bytes};
+use super::{MessagePlan, PIECE_BYTES, Part, Position};
 use crate::Revision;
 use crate::auth::Access;
 use crate::block_file::MayWait;
 use crate::damage::Damage;
 use crate::mvcc::allowance::Selection;
 use crate::mvcc::block::Slot;
-use crate::mvcc::reader::{Found, ReadError, read_values};
+use crate::mvcc::pair::{Pair, begin_field, field_bytes};
+use crate::mvcc::reader::ReadError;
+use crate::mvcc::value_reads::{WantedValue, scan_values};
 use crate::mvcc::view::View;
 
 /// Maximum number of times that a range is sorted while its response is sent. To save memory, only
@@ -32,6 +34,34 @@ pub(super) struct Pairs {
     /// The protobuf field number of the pairs.
     field: u32,
     count: usize,
+}
+
+/// A pair to send.
+#[derive(Clone, Copy, Debug)]
+struct Item<'a> {
+    pair: Pair<'a>,
+    /// Where the value is; `None` if only keys are sent.
+    value: Option<Slot<'a>>,
+}
+
+impl<'a> Item<'a> {
+    fn new(view: &'a View, pair: Pair<'a>, request: &RangeRequest) -> Self {
+        Self { pair, value: (!request.keys_only).then(|| view.slot_of(pair.entry.revision)) }
+    }
+
+    fn at(view: &'a View, revision: Revision, request: &RangeRequest) -> Self {
+        let slot = view.slot_of(revision);
+        Self { pair: slot.into(), value: (!request.keys_only).then_some(slot) }
+    }
+
+    fn value_bytes(&self) -> usize {
+        self.value.map_or(0, |(block, slot)| block.value_bytes(slot))
+    }
+
+    /// Size of the pair as a protobuf field.
+    fn size_bytes(&self) -> usize {
+        field_bytes(self.pair.encoded_bytes(self.value_bytes()))
+    }
 }
 
 /// A summary of the key-value pairs that a [`MessagePlan`] will send for a range request.
@@ -83,9 +113,11 @@ impl Pairs {
         // The sort order decides which pairs are within the limit. Without a limit, all pairs are
         // sent, so their total size can be computed without sorting.
         let (size_bytes, summary) = if selection.is_in_key_order() || request.limit <= 0 {
-            measure(selection.candidates(view, &range), request)
+            let pairs = selection.candidates(view, &range);
+            measure(pairs.map(|pair| Item::new(view, pair, request)), request)
         } else {
-            measure(selection.sorted(view, &range, wait)?.into_iter(), request)
+            let sorted = selection.sorted(view, wait)?;
+            measure(sorted.into_iter().map(|revision| Item::at(view, revision, request)), request)
         };
         let required_revision = selection.required_revision();
         let parts = vec![Part::Pairs(Box::new(Self { selection, field, count: summary.pairs }))];
@@ -101,14 +133,16 @@ impl Pairs {
         piece: &mut Vec<u8>,
         wait: MayWait,
     ) -> Result<bool, Damage> {
-        let start_key = at.next_key.as_ref().unwrap_or(&self.selection.request.key);
+        let request = &self.selection.request;
+        let start_key = at.next_key.as_ref().unwrap_or(&request.key);
         let range = self.selection.range_from(start_key);
         let pairs_left = self.count - at.done;
-        let slots = if self.selection.is_in_key_order() {
+        let items = if self.selection.is_in_key_order() {
             let remaining = self.selection.candidates(view, &range).take(pairs_left);
-            let slots = self.take_until_full(piece, remaining);
-            at.next_key = slots.last().copied().map(key_after);
-            slots
+            let items =
+                take_until_full(piece, remaining.map(|pair| Item::new(view, pair, request)));
+            at.next_key = items.last().copied().map(key_after);
+            items
         } else {
             // `at.sorted` caches one window of the sorted result. If all pairs of that window are
             // sent, drop it, and compute the next window.
@@ -118,74 +152,88 @@ impl Pairs {
                 None => at.sorted.insert((at.done, self.sort(view, at.done, wait)?)),
             };
             let unsent = &revisions[at.done - *first..];
-            let remaining = unsent.iter().filter_map(|revision| view.slot(*revision));
-            self.take_until_full(piece, remaining)
+            take_until_full(piece, unsent.iter().map(|revision| Item::at(view, *revision, request)))
         };
-        assert!(!slots.is_empty() || pairs_left == 0, "the view has all pairs of the plan");
-        at.done += slots.len();
-        let mut found: Vec<Found<'_>> = slots.into_iter().map(Found::from).collect();
-        if !self.selection.request.keys_only {
-            read_values(&mut found, wait)?;
-        }
-        for Found { record, .. } in found {
-            prost::encoding::message::encode(self.field, &record.into_key_value(), piece);
-        }
+        assert!(!items.is_empty() || pairs_left == 0, "the view has all pairs of the plan");
+        at.done += items.len();
+        self.encode(&items, piece, wait)?;
         Ok(at.done == self.count)
+    }
+
+    /// Appends `items` to `piece`. Leaves gaps for the saved values, and then fills them in the order
+    /// of the files.
+    fn encode(&self, items: &[Item<'_>], piece: &mut Vec<u8>, wait: MayWait) -> Result<(), Damage> {
+        // A single large value is often read again, so it goes through the cache.
+        let is_list = self.count > 1;
+        let mut gaps = Vec::new();
+        for item in items {
+            let value_bytes = item.value_bytes();
+            begin_field(self.field, item.pair.encoded_bytes(value_bytes), piece);
+            item.pair.encode_head(value_bytes, piece);
+            match item.value.filter(|_| value_bytes > 0) {
+                Some((block, slot)) if is_list && block.place().is_some() => {
+                    gaps.push(WantedValue { at: (block, slot), target: piece.len() });
+                    piece.resize(piece.len() + value_bytes, 0);
+                }
+                Some((block, slot)) => piece.extend_from_slice(&block.value(slot, wait)?),
+                None => {}
+            }
+            item.pair.encode_tail(piece);
+        }
+        scan_values(&mut gaps, wait, |offset, value| {
+            piece[offset..offset + value.len()].copy_from_slice(value);
+        })
     }
 
     /// Sorts the whole range, and returns one window of the result: the revisions of the pairs from
     /// index `first` on.
     fn sort(&self, view: &View, first: usize, wait: MayWait) -> Result<Arc<[Revision]>, Damage> {
-        let range = self.selection.range_from(&self.selection.request.key);
-        let sorted = self.selection.sorted(view, &range, wait)?;
+        let sorted = self.selection.sorted(view, wait)?;
         let window_len = self.count.div_ceil(SORTS_MAX).max(SORTED_PAIRS_MIN);
-        let window = sorted[first..self.count].iter().take(window_len);
-        Ok(window.map(|(block, slot)| block.revision(*slot)).collect())
-    }
-
-    /// Takes as many pairs from `slots` as are needed to fill `piece`, and reserves capacity for
-    /// them in `piece`.
-    fn take_until_full<'a>(
-        &self,
-        piece: &mut Vec<u8>,
-        mut slots: impl Iterator<Item = Slot<'a>>,
-    ) -> Vec<Slot<'a>> {
-        /// Capacity for the response's small fields that follow the last pair, such as `count`.
-        const SPARE_BYTES: usize = 32;
-        let mut taken = Vec::new();
-        let mut bytes = 0;
-        while piece.len() + bytes < PIECE_BYTES
-            && let Some(slot) = slots.next()
-        {
-            bytes += pair_bytes(slot, !self.selection.request.keys_only);
-            taken.push(slot);
-        }
-        piece.reserve(bytes + SPARE_BYTES);
-        taken
+        Ok(sorted[first..self.count].iter().take(window_len).copied().collect())
     }
 }
 
-/// Returns the total encoded size of the key-value pairs at `slots`, and a summary of them. Ignores
-/// the pairs beyond the request's limit.
+/// Takes as many `items` as are needed to fill `piece`, and reserves capacity for them in `piece`.
+fn take_until_full<'a>(
+    piece: &mut Vec<u8>,
+    mut items: impl Iterator<Item = Item<'a>>,
+) -> Vec<Item<'a>> {
+    /// Capacity for the response's small fields that follow the last pair, such as `count`.
+    const SPARE_BYTES: usize = 32;
+    let mut taken = Vec::new();
+    let mut bytes = 0;
+    while piece.len() + bytes < PIECE_BYTES
+        && let Some(item) = items.next()
+    {
+        bytes += item.size_bytes();
+        taken.push(item);
+    }
+    piece.reserve(bytes + SPARE_BYTES);
+    taken
+}
+
+/// Returns the total encoded size of `items`, and a summary of them. Ignores the items beyond the
+/// request's limit.
 fn measure<'a>(
-    mut slots: impl Iterator<Item = Slot<'a>>,
+    mut items: impl Iterator<Item = Item<'a>>,
     request: &RangeRequest,
 ) -> (u64, RangeSummary) {
     let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
     let mut bytes = 0;
     let mut pairs = 0;
     let mut last = None;
-    for slot in slots.by_ref().take(limit.unwrap_or(usize::MAX)) {
-        bytes += pair_bytes(slot, !request.keys_only) as u64;
+    for item in items.by_ref().take(limit.unwrap_or(usize::MAX)) {
+        bytes += item.size_bytes() as u64;
         pairs += 1;
-        last = Some(slot);
+        last = Some(item);
     }
-    let more = limit == Some(pairs) && slots.next().is_some();
+    let more = limit == Some(pairs) && items.next().is_some();
     let next_key = last.map(key_after).unwrap_or_default();
     (bytes, RangeSummary { pairs, more, next_key })
 }
 
-/// The smallest possible key after the record's key: the same key with a zero byte appended.
-fn key_after((block, slot): Slot<'_>) -> Bytes {
-    [block.key(slot), b"\0"].concat().into()
+/// The smallest possible key after the item's key: the same key with a zero byte appended.
+fn key_after(item: Item<'_>) -> Bytes {
+    [item.pair.key, b"\0"].concat().into()
 }
