@@ -7,9 +7,13 @@ pub(super) const FRAME_HEAD_BYTES: usize = 9;
 pub(super) const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
 pub(super) const PING: u8 = 6;
+const CONTINUATION: u8 = 9;
 
 /// The flag that marks a PING frame as the reply to a ping.
 pub(super) const ACK: u8 = 1;
+
+/// The flag of the last frame of a header block.
+const END_HEADERS: u8 = 4;
 
 /// Finds frame headers in a byte stream that arrives in pieces of any size.
 #[derive(Default)]
@@ -48,8 +52,11 @@ impl FrameScanner {
         self.payload_bytes -= bytes.len();
     }
 
+    /// Whether another frame may be inserted here. The frames of one header block count as one.
     pub(super) fn is_between_frames(&self) -> bool {
-        self.head_bytes == 0 && self.payload_bytes == 0
+        let [_, _, _, kind, flags, ..] = self.head;
+        let is_in_header_block = matches!(kind, HEADERS | CONTINUATION) && flags & END_HEADERS == 0;
+        self.head_bytes == 0 && self.payload_bytes == 0 && !is_in_header_block
     }
 }
 

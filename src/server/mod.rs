@@ -10,6 +10,7 @@
 mod accept;
 mod authority;
 mod backlogs;
+mod bdp_ack;
 mod client_hosts;
 mod coalescing;
 mod connection;

@@ -9,9 +9,10 @@
 //! until other tasks have run. If the client is far behind in reading its replies, it also waits
 //! until the client has caught up.
 //!
-//! This module also applies the [`PingPolicy`], because h2 does not report pings to its user.
+//! This module also applies the [`PingPolicy`], because h2 does not report pings to its user,
+//! and holds the [`BdpAck`].
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -20,6 +21,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::authority::PREFACE;
+use super::bdp_ack::BdpAck;
 use super::frames::{ACK, DATA, FrameScanner, HEADERS, PING};
 use super::pause::Pause;
 use super::pings::{PingPolicy, TOO_MANY_PINGS};
@@ -40,6 +42,7 @@ pub(super) struct PacedSocket<S> {
     input: FrameScanner,
     output: FrameScanner,
     pings: PingPolicy,
+    bdp_ack: BdpAck,
     pause: Option<Arc<Pause>>,
     /// Number of frames read since the last pause.
     batch_frames: usize,
@@ -59,6 +62,7 @@ impl<S: AsyncWrite + Unpin> PacedSocket<S> {
             input: FrameScanner::default(),
             output: FrameScanner::default(),
             pings: PingPolicy::new(keepalive_min_time),
+            bdp_ack: BdpAck::default(),
             pause: None,
             batch_frames: 0,
             backlog_frames: 0,
@@ -111,12 +115,23 @@ impl<S: AsyncWrite + Unpin> PacedSocket<S> {
     fn record_output(&mut self, bytes: &[u8]) {
         let is_http2 = self.preface.is_some();
         if is_http2 {
+            self.bdp_ack.record_write(bytes.len());
             self.output.scan(bytes, |kind, _| {
                 if matches!(kind, DATA | HEADERS) {
                     self.pings.record_response();
                 }
             });
         }
+    }
+
+    /// Writes the [`BdpAck`] if it is due, and no other frame is partly written.
+    fn poll_bdp_ack(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.output.is_between_frames() {
+            return Poll::Ready(Ok(()));
+        }
+        let result = self.bdp_ack.poll_write_due(&mut self.socket, context);
+        self.is_output_blocked |= result.is_pending();
+        result
     }
 
     /// Runs `operation`, which is a write or a flush, and records whether the socket is blocked.
@@ -138,7 +153,7 @@ impl<S: AsyncWrite + Unpin> PacedSocket<S> {
     /// Makes one attempt to send the GOAWAY frame `too_many_pings`, and never waits for the client.
     /// So nothing is sent if another frame is partly written, or if the socket is full.
     fn send_too_many_pings(&mut self, context: &mut Context<'_>) {
-        if self.output.is_between_frames() {
+        if self.output.is_between_frames() && !self.bdp_ack.is_begun() {
             let _ = Pin::new(&mut self.socket).poll_write(context, TOO_MANY_PINGS);
             let _ = Pin::new(&mut self.socket).poll_shutdown(context);
         }
@@ -172,34 +187,18 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for PacedSocket<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_bdp_ack(context))?;
+        if self.preface.is_some() && self.output.is_between_frames() && self.bdp_ack.hold(bytes) {
+            return Poll::Ready(Ok(bytes.len()));
+        }
         let result = self.poll_output(context, |socket, context| socket.poll_write(context, bytes));
         let written = ready!(result)?;
         self.record_output(&bytes[..written]);
         Poll::Ready(Ok(written))
     }
 
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffers: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let result = self
-            .poll_output(context, |socket, context| socket.poll_write_vectored(context, buffers));
-        let written = ready!(result)?;
-        let mut remaining = written;
-        for buffer in buffers {
-            let length = buffer.len().min(remaining);
-            self.record_output(&buffer[..length]);
-            remaining -= length;
-        }
-        Poll::Ready(Ok(written))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.socket.is_write_vectored()
-    }
-
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_bdp_ack(context))?;
         self.poll_output(context, AsyncWrite::poll_flush)
     }
 

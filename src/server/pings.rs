@@ -1,8 +1,4 @@
 //! gRPC's rule for clients that ping too often (`--grpc-keepalive-min-time`).
-//!
-//! Go's client also pings after each response, to estimate the bandwidth. The member answers at
-//! once. Late answers would cause fewer pings, but the client would overestimate the round trip
-//! and keep its flow control window small.
 
 use std::time::{Duration, Instant};
 
