@@ -14,7 +14,8 @@ use super::system;
 use crate::control_groups::ControlGroup;
 
 const PAUSE_MIN: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+const IDLE_PAUSE_MIN: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The fastest growth of the use. A pause lasts until the memory could be full.
 const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
 const LIMIT_INTERVAL: Duration = Duration::from_secs(1);
@@ -172,8 +173,10 @@ impl MemoryMonitor {
                 usage.used_bytes = system::anonymous_bytes() + usage.buffer_bytes + kernel_bytes;
                 resize_pools(usage);
                 monitor.respond_to(usage, Instant::now());
-                thread::sleep(PAUSE_MIN);
-                thread::park_timeout(monitor.pause() - PAUSE_MIN);
+                let paused_at = Instant::now();
+                thread::park_timeout(monitor.pause());
+                // A pool may have ended the pause.
+                thread::sleep(PAUSE_MIN.saturating_sub(paused_at.elapsed()));
             }
         })?;
         Ok(Monitoring { _running: running })
@@ -182,10 +185,9 @@ impl MemoryMonitor {
     fn pause(&self) -> Duration {
         let usage = self.usage();
         // An idle server wakes rarely.
-        if usage.used_bytes < usage.limit_bytes / 4 {
-            return PAUSE_MAX;
-        }
-        Duration::from_millis(usage.free_bytes() / GROWTH_BYTES_PER_MS).clamp(PAUSE_MIN, PAUSE_MAX)
+        let pause_min =
+            if usage.used_bytes < usage.limit_bytes / 4 { IDLE_PAUSE_MIN } else { PAUSE_MIN };
+        Duration::from_millis(usage.free_bytes() / GROWTH_BYTES_PER_MS).clamp(pause_min, PAUSE_MAX)
     }
 
     fn respond_to(&self, usage: Usage, now: Instant) {

@@ -39,7 +39,7 @@ const CHECKPOINT_POLICY: CheckpointPolicy =
 /// Leaves a checkpoint one minute, so that it has each write at most ten minutes after the write.
 const SAVE_INTERVAL: Duration = Duration::from_secs(9 * 60);
 
-const INSPECTION_INTERVAL: Duration = Duration::from_millis(250);
+const INSPECTION_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum number of entries between two truncations of the in-memory raft log, even if
 /// `--snapshot-count` is higher. etcd has had the same limit since 3.6.

@@ -13,8 +13,10 @@ const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Periodically proposes the removal of expired v2 keys, while this member is the leader.
 pub(super) async fn expire_periodically(actors: &ActorSystem) -> ! {
-    let store = actors.v2_store();
+    let mut store = actors.v2_store();
     loop {
+        // An idle member must not wake for this. The wait fails only when the member stops.
+        let _ = store.wait_for(|store| store.has_expired(i64::MAX)).await;
         tokio::time::sleep(INTERVAL).await;
         let now_ns = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let time = i64::try_from(now_ns).unwrap_or(i64::MAX);
