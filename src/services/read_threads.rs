@@ -66,7 +66,9 @@ impl Cost {
         let mut reads_past_revision = false;
         for request in requests {
             let request = request.borrow();
-            reads_past_revision |= request.revision > 0 && request.revision < view.revision();
+            let is_past = request.revision > 0 && request.revision < view.revision();
+            // The history of one key takes a few steps, however long it is.
+            reads_past_revision |= is_past && !request.range_end.is_empty();
             keys = keys.saturating_add(keys_to_read(view, request));
         }
         if keys > SHORT_READ_KEYS {

@@ -274,7 +274,19 @@ impl Block {
 
     /// The slot (index in this block) of the record with `revision`; `None` if there is none.
     pub fn find(&self, revision: Revision) -> Option<usize> {
-        self.keys.find(revision)
+        if !(self.first..=self.last).contains(&revision) {
+            return None;
+        }
+        // The guess is right for the first and the last transaction, and if each made one change,
+        // unless a compaction has left gaps.
+        let guess = if revision.main == self.first.main {
+            (revision.sub - self.first.sub) as usize
+        } else if revision.main == self.last.main {
+            (self.len() - 1).saturating_sub((self.last.sub - revision.sub) as usize)
+        } else {
+            revision.main.abs_diff(self.first.main) as usize
+        };
+        self.keys.find(revision, guess)
     }
 
     /// The slot (index in this block) of the first record whose revision is at least `revision`.
@@ -295,10 +307,10 @@ impl Block {
         Self { keys: self.keys.with_shared_keys(find), values: self.values.clone(), ..*self }
     }
 
-    /// Drops the block's values from memory. Call this after the values were handed to the writer
+    /// A copy of the block without its values. Call this after the values were handed to the writer
     /// of a block file.
-    pub(super) fn without_values(self) -> Self {
-        Self { values: Values::Loading, ..self }
+    pub(super) fn without_values(&self) -> Self {
+        Self { keys: self.keys.clone(), values: Values::Loading, ..*self }
     }
 
     /// Memory of the block in bytes. Does not count the values, or the bytes of the keys, which are

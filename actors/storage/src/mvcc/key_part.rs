@@ -157,7 +157,10 @@ impl KeyPart {
         let mut keys: Vec<SharedKey> = Vec::with_capacity(self.len());
         for (slot, own_key) in self.keys.iter().enumerate() {
             let previous = self.fields(slot).previous();
-            let previous_key = self.find(previous).and_then(|earlier| keys.get(earlier));
+            let is_in_block = previous.main >= self.base;
+            let earlier =
+                if is_in_block { self.find(previous, slot.saturating_sub(1)) } else { None };
+            let previous_key = earlier.and_then(|earlier| keys.get(earlier));
             let shared = match previous_key {
                 Some(key) if key[..] == own_key[..] => key.clone(),
                 _ => find_outside(own_key, previous).unwrap_or_else(|| own_key.clone()),
@@ -209,13 +212,10 @@ impl KeyPart {
         &self.keys[slot]
     }
 
-    /// The slot of the record at `revision`.
-    pub(super) fn find(&self, revision: Revision) -> Option<usize> {
-        // Fast path: if each transaction of this block made one change, the slot equals the
-        // distance from the block's first main revision.
-        let distance = usize::try_from(revision.main.saturating_sub(self.base)).ok()?;
-        if distance < self.len() && self.revision(distance) == revision {
-            return Some(distance);
+    /// The slot of the record at `revision`. The slot `guess` is tried first.
+    pub(super) fn find(&self, revision: Revision, guess: usize) -> Option<usize> {
+        if guess < self.len() && self.revision(guess) == revision {
+            return Some(guess);
         }
         let slot = self.lower_bound(revision);
         (slot < self.len() && self.revision(slot) == revision).then_some(slot)

@@ -25,11 +25,17 @@ const LEASE: u32 = 6;
 pub(super) struct Pair<'a> {
     pub(super) key: &'a [u8],
     pub(super) entry: Entry,
+    /// The record's place in the log, if it has been looked up.
+    pub(super) at: Option<Slot<'a>>,
 }
 
 impl<'a> From<Slot<'a>> for Pair<'a> {
     fn from((block, slot): Slot<'a>) -> Self {
-        Self { key: block.key(slot), entry: block.keys().fields(slot).entry() }
+        Self {
+            key: block.key(slot),
+            entry: block.keys().fields(slot).entry(),
+            at: Some((block, slot)),
+        }
     }
 }
 
@@ -135,7 +141,7 @@ mod tests {
             let [key, value] = lengths.map(|length| vec![7; length]);
             let [main, create_revision, version, lease] = numbers;
             let entry = Entry { revision: Revision::new(main, 3), create_revision, version, lease };
-            let pair = Pair { key: &key, entry };
+            let pair = Pair { key: &key, entry, at: None };
             let mut encoded = Vec::new();
             pair.encode_head(value.len(), &mut encoded);
             encoded.extend_from_slice(&value);

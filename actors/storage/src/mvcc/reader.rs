@@ -74,6 +74,13 @@ enum Location<'a> {
 }
 
 impl<'a> Location<'a> {
+    fn slot(self) -> Option<Slot<'a>> {
+        match self {
+            Self::Log(slot) => Some(slot),
+            Self::Batch(_) => None,
+        }
+    }
+
     fn fields(self) -> Fields {
         match self {
             Self::Log((block, slot)) => block.keys().fields(slot),
@@ -133,18 +140,19 @@ impl<'a> Reader<'a> {
     /// Given a key's `newest` index entry, returns the revision of the record that was current at
     /// `revision`. Returns `None` if the key did not exist then.
     pub(super) fn find_at(&self, newest: Entry, revision: i64) -> Option<Revision> {
-        self.entry_upto(newest, Revision::end_of(revision)).map(|entry| entry.revision)
+        self.entry_upto(newest, Revision::end_of(revision)).map(|(entry, _)| entry.revision)
     }
 
     /// Given a key's `newest` index entry, returns the key's entry just after the change `upto`, which
-    /// can be in the middle of a transaction. Returns `None` if the key did not exist then.
-    fn entry_upto(&self, newest: Entry, upto: Revision) -> Option<Entry> {
-        let entry = if newest.revision <= upto {
-            newest
+    /// can be in the middle of a transaction. Returns `None` if the key did not exist then. An older entry
+    /// comes with its record's place in the log.
+    fn entry_upto(&self, newest: Entry, upto: Revision) -> Option<(Entry, Option<Slot<'a>>)> {
+        let (entry, at) = if newest.revision <= upto {
+            (newest, None)
         } else {
             self.walk_back(newest.revision, upto).last()?
         };
-        (entry.revision <= upto && entry.is_live()).then_some(entry)
+        (entry.revision <= upto && entry.is_live()).then_some((entry, at))
     }
 
     /// The pairs of `range` just after the change `upto`, in key order.
@@ -155,7 +163,8 @@ impl<'a> Reader<'a> {
     ) -> impl Iterator<Item = Pair<'a>> {
         let live_only = upto >= self.last_change;
         self.index.iter(range, live_only).filter_map(move |(key, newest)| {
-            Some(Pair { key, entry: self.entry_upto(newest, upto)? })
+            let (entry, at) = self.entry_upto(newest, upto)?;
+            Some(Pair { key, entry, at })
         })
     }
 
@@ -166,7 +175,7 @@ impl<'a> Reader<'a> {
         &self,
         newest: Revision,
         upto: Revision,
-    ) -> impl Iterator<Item = Entry> {
+    ) -> impl Iterator<Item = (Entry, Option<Slot<'a>>)> {
         let with_fields = |location: Location<'a>| (location, location.fields());
         let first = self.locate(newest).map(with_fields);
         let records = std::iter::successors(first, move |(location, fields)| {
@@ -188,7 +197,7 @@ impl<'a> Reader<'a> {
             }
             self.locate(previous).map(with_fields)
         });
-        records.map(|(_, fields)| fields.entry())
+        records.map(|(location, fields)| (fields.entry(), location.slot()))
     }
 
     /// Checks that `revision` can be read.
@@ -300,7 +309,7 @@ impl<'a> Reader<'a> {
     /// `usize::MAX`. Returns `None` if they do not fit.
     fn read_within<W: WaitPolicy>(
         &self,
-        pairs: &[Pair<'_>],
+        pairs: &[Pair<'a>],
         has_values: bool,
         left_bytes: &mut usize,
         wait: W,
@@ -313,7 +322,9 @@ impl<'a> Reader<'a> {
         for (target, pair) in pairs.iter().enumerate() {
             size_bytes += NUMBERS_BYTES + pair.key.len();
             if has_values {
-                let location = self.locate(pair.entry.revision).expect("a pair has its record");
+                let location =
+                    pair.at.map(Location::Log).or_else(|| self.locate(pair.entry.revision));
+                let location = location.expect("a pair has its record");
                 size_bytes += location.value_bytes();
                 match location {
                     Location::Log(at) => in_log.push(WantedValue { at, target }),
@@ -373,7 +384,8 @@ impl<'a> Reader<'a> {
         // The key existed at `revision` if any visited put has a create revision at or before
         // `revision`. Often one of the newest puts shows this, which ends the search early.
         let proves_existence = |entry: Entry| entry.is_live() && entry.create_revision <= revision;
-        proves_existence(newest) || self.walk_back(newest.revision, upto).any(proves_existence)
+        proves_existence(newest)
+            || self.walk_back(newest.revision, upto).any(|(entry, _)| proves_existence(entry))
     }
 
     /// Number of keys created in `range` after `revision`, minus the number of keys deleted.
@@ -401,7 +413,7 @@ impl<'a> Reader<'a> {
     fn first_pairs(self, range: &'a KeyRange, upto: Revision, max: usize) -> Vec<Pair<'a>> {
         if let KeyRange::Single(key) = range {
             let entry = self.index.get(key).and_then(|newest| self.entry_upto(newest, upto));
-            return entry.map(|entry| Pair { key, entry }).into_iter().collect();
+            return entry.map(|(entry, at)| Pair { key, entry, at }).into_iter().collect();
         }
         self.pairs(range, upto).take(max).collect()
     }

@@ -98,7 +98,7 @@ impl Record {
         // from `--bump-revision` (see `bump_pair`), for which etcd stores an empty value.
         let is_bare = self.is_tombstone() || self.key.is_empty();
         let entry = if is_bare { Entry::default() } else { Fields::of(self).entry() };
-        Pair { key: &self.key, entry }
+        Pair { key: &self.key, entry, at: None }
     }
 }
 

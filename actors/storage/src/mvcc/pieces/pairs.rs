@@ -46,12 +46,12 @@ struct Item<'a> {
 
 impl<'a> Item<'a> {
     fn new(view: &'a View, pair: Pair<'a>, request: &RangeRequest) -> Self {
-        Self { pair, value: (!request.keys_only).then(|| view.slot_of(pair.entry.revision)) }
+        let locate = || pair.at.unwrap_or_else(|| view.slot_of(pair.entry.revision));
+        Self { pair, value: (!request.keys_only).then(locate) }
     }
 
     fn at(view: &'a View, revision: Revision, request: &RangeRequest) -> Self {
-        let slot = view.slot_of(revision);
-        Self { pair: slot.into(), value: (!request.keys_only).then_some(slot) }
+        Self::new(view, view.slot_of(revision).into(), request)
     }
 
     fn value_bytes(&self) -> usize {
