@@ -30,7 +30,7 @@ pub(crate) fn metrics_page(text: String, request: &HeaderMap) -> Response {
     if !accepts_gzip(request) {
         return ([(CONTENT_TYPE, FORMAT)], text).into_response();
     }
-    let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     let body = encoder.write_all(text.as_ref()).and_then(|()| encoder.finish());
     let body = body.expect("writing to a vector cannot fail");
     ([(CONTENT_TYPE, FORMAT), (CONTENT_ENCODING, "gzip")], body).into_response()
