@@ -13,8 +13,7 @@ use crate::memory::{MemoryMonitor, disable_huge_pages};
 
 /// Runs the command line.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    disable_huge_pages();
-    castd_ctl::run(args.into_iter().collect(), run_offline, prepare_archiver)
+    castd_ctl::run(args.into_iter().collect(), run_offline, prepare_archiver, disable_huge_pages)
 }
 
 /// The archiver runs for months, so it returns freed memory as a member does.

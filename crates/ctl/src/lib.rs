@@ -82,7 +82,13 @@ pub fn command() -> clap::Command {
 }
 
 /// Runs the command line. `prepare_archiver` is called inside the runtime, before `archive run`.
-pub fn run(args: Vec<OsString>, run_offline: RunOffline, prepare_archiver: fn()) -> ExitCode {
+/// `tune_process` is left out if the command may run a user's program, which would inherit its settings.
+pub fn run(
+    args: Vec<OsString>,
+    run_offline: RunOffline,
+    prepare_archiver: fn(),
+    tune_process: fn(),
+) -> ExitCode {
     let parsed = cli::parse("castctl", args);
     // Also after an error: most commands and flags of the v2 API are unknown here.
     let is_backup = matches!(parsed, Ok(Cli { command: Some(Command::Backup(_)), .. }));
@@ -97,6 +103,9 @@ pub fn run(args: Vec<OsString>, run_offline: RunOffline, prepare_archiver: fn())
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
+    if !matches!(cli.command, Some(Command::Lock { .. } | Command::Watch(_))) {
+        tune_process();
+    }
     // The archiver's HTTPS_PROXY is meant for its bucket.
     cli.global.ignores_https_proxy =
         matches!(&cli.command, Some(Command::Undo(it)) if it.is_archiver());
