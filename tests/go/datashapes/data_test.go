@@ -26,6 +26,8 @@ const keysPerWatcher = 50
 
 var shapes = []shape{
 	{name: "small", n: 10_000, keyBytes: 18, valueBytes: 256, fill: fillKeys},
+	{name: "scattered-saved", n: 5000, keyBytes: 42, valueBytes: 256, fill: fillScattered},
+	{name: "scattered-saved-4kB", n: 1000, keyBytes: 42, valueBytes: 4500, fill: fillScattered},
 	{name: "values-4kB", n: 3000, keyBytes: 70, valueBytes: 4500, fill: fillKeys},
 	{name: "values-64kB", n: 200, keyBytes: 70, valueBytes: 64_000, fill: fillKeys},
 	{name: "values-1MB", n: 12, keyBytes: 70, valueBytes: 1_000_000, fill: fillKeys},
@@ -100,6 +102,14 @@ func fillKeys(s *store)    { s.putKeys(s.n) }
 func fillWatched(s *store) { s.putKeys(s.n * keysPerWatcher) }
 func fillFixed(s *store)   { s.putKeys(2000) }
 func fillLease(s *store)   { s.putKeys(s.n, clientv3.WithLease(s.lease)) }
+
+// fillScattered writes each key twice, in another order than that of the keys. The restart leaves the values in files.
+func fillScattered(s *store) {
+	for range 2 {
+		s.each(s.n, func(i int) error { _, err := s.client.Put(s.ctx, s.key(i*7919%s.n), s.value(i)); return err })
+	}
+	restart(s)
+}
 
 func fillRevisions(s *store) {
 	s.each(s.n, func(i int) error { _, err := s.client.Put(s.ctx, s.key(0), s.value(i)); return err })

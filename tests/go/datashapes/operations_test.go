@@ -9,6 +9,7 @@ import (
 	"math"
 	"net/http"
 	"strings"
+	"time"
 
 	"castd.test/conformance/harness"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -58,6 +59,10 @@ var operations = []operation{
 		getPrefix(clientv3.WithLimit(5), clientv3.WithRev((s.first+s.filled)/2))(s)
 	})},
 	{"list", linear, getPrefix()},
+	{"list an old revision", linear, func(s *store) { getPrefix(clientv3.WithRev((s.first + s.filled) / 2))(s) }},
+	{"list descending", linear, getPrefix(clientv3.WithSort(clientv3.SortByKey, clientv3.SortDescend))},
+	{"list in pages", linear, func(s *store) { listInPages(s, 0) }},
+	{"list an old revision in pages", linear, func(s *store) { listInPages(s, (s.first+s.filled)/2) }},
 	{"list keys", linear, getPrefix(clientv3.WithKeysOnly())},
 	{"list as a stream", linear, listAsStream},
 	{"list as JSON", linear, listAsJSON},
@@ -81,11 +86,15 @@ var operations = []operation{
 		s.check(s.client.AlarmList(s.ctx))
 	})},
 	{"scrape metrics", constant, times(10, func(s *store) { s.check(s.Get("/metrics")) })},
+	{"idle for a second", constant, func(*store) { time.Sleep(time.Second) }},
 	{"hash", linear, func(s *store) { s.check(s.client.HashKV(s.ctx, s.Addr, 0)) }},
 	{"backup", linear, backup},
 	{"restart", linear, restart},
 	{"resume watchers", linear, createWatchers},
 	{"revoke a lease", linear, func(s *store) { s.check(s.client.Revoke(s.ctx, s.lease)) }},
+	{"delete half with prev_kv", linear, func(s *store) {
+		s.check(s.client.Delete(s.ctx, s.key(s.n/2), clientv3.WithRange(s.key(s.n)), clientv3.WithPrevKV()))
+	}},
 	{"delete all", linear, deleteAll},
 	{"compact", linear, func(s *store) { s.check(s.client.Compact(s.ctx, s.revision(), clientv3.WithCompactPhysical())) }},
 	{"defragment", linear, func(s *store) { s.check(s.client.Defragment(s.ctx, s.Addr)) }},
@@ -141,6 +150,18 @@ func deleteAll(s *store) {
 	s.check(s.client.Delete(s.ctx, prefix, clientv3.WithPrefix()))
 	if s.awaitDeletion != nil {
 		s.awaitDeletion()
+	}
+}
+
+func listInPages(s *store, revision int64) {
+	end := clientv3.WithRange(clientv3.GetPrefixRangeEnd(prefix))
+	for from := prefix; ; {
+		page, err := s.client.Get(s.ctx, from, end, clientv3.WithLimit(500), clientv3.WithRev(revision))
+		harness.Fatal(s.TB, err)
+		if !page.More {
+			return
+		}
+		from = string(page.Kvs[len(page.Kvs)-1].Key) + "\x00"
 	}
 }
 
