@@ -115,7 +115,7 @@ impl<S: AsyncWrite + Unpin> PacedSocket<S> {
     fn record_output(&mut self, bytes: &[u8]) {
         let is_http2 = self.preface.is_some();
         if is_http2 {
-            self.bdp_ack.record_write(bytes.len());
+            self.bdp_ack.record_write(bytes);
             self.output.scan(bytes, |kind, _| {
                 if matches!(kind, DATA | HEADERS) {
                     self.pings.record_response();
