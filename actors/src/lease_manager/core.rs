@@ -40,7 +40,7 @@ pub struct LeaseSettings {
     /// Time that a new leader adds to all leases, because the previous leader may have gone on
     /// renewing them after it lost its leadership. Set to the election timeout.
     pub promotion_grace_ms: u64,
-    /// Number of leases that one [`LeaseCore::step`] handles.
+    /// Number of leases that one `LeaseCore::step` handles.
     pub leases_per_step: usize,
     /// Whether lease checkpoints are used. If so, the leader records each lease's remaining TTL in
     /// the raft log. A new leader then continues with that remaining TTL instead of the full TTL.
@@ -54,7 +54,7 @@ pub struct LeaseSettings {
     pub checkpoint_interval_ms: u64,
     /// Maximum number of leases that are checkpointed in one tick.
     pub checkpoints_per_tick: usize,
-    /// If more time than this passes between two readings of the clock, [`LeaseCore`] assumes that
+    /// If more time than this passes between two readings of the clock, `LeaseCore` assumes that
     /// the process was paused. A pause does not count towards a lease's TTL.
     pub stall_ms: u64,
     /// The minimum TTL; shorter TTLs are raised to it. The raft log can contain shorter TTLs,

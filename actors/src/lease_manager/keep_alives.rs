@@ -45,7 +45,7 @@ pub struct KeepAliveSettings {
     pub batch_max: usize,
     /// The limit of pending requests, such as requests forwarded to the leader. Below the limit, a
     /// new keep-alive starts its request at once. At the limit, new keep-alives wait for the next
-    /// [`KeepAliveQueue::retry`], and then share one request.
+    /// `KeepAliveQueue::retry`, and then share one request.
     pub immediate_requests_max: usize,
     /// Maximum number of concurrent requests to a leader that runs etcd.
     pub etcd_requests_max: usize,

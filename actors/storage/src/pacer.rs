@@ -2,7 +2,7 @@
 //! back, and filling a new segment with zeros.
 //!
 //! A job works in *pieces*, and a sync of the log may wait for one piece. So a piece is sized to take
-//! about [`PIECE_TIME`]. It has 1 MiB while the member waits for a job, or the log is idle.
+//! about `PIECE_TIME`. It has 1 MiB while the member waits for a job, or the log is idle.
 
 use std::io;
 use std::sync::Arc;
