@@ -5,6 +5,7 @@ use std::fmt::{Display, Write as _};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use castd_common::go::quote_bytes;
 use castd_proto::authpb::Permission;
 use castd_proto::authpb::permission::Type;
 use castd_proto::etcdserverpb::response_op::Response;
@@ -97,21 +98,6 @@ impl Fields {
         self.header(response.header.as_ref()).line("Deleted", response.deleted);
         self.pairs("Prev", &response.prev_kvs)
     }
-}
-
-/// Quotes bytes like Go's `%q`.
-pub(super) fn quote_bytes(bytes: &[u8]) -> String {
-    let mut text = String::from("\"");
-    for chunk in bytes.utf8_chunks() {
-        let quoted = castd_common::go::quote(chunk.valid());
-        text.push_str(&quoted[1..quoted.len() - 1]);
-        for byte in chunk.invalid() {
-            // Writing to a String cannot fail.
-            let _ = write!(text, "\\x{byte:02x}");
-        }
-    }
-    text.push('"');
-    text
 }
 
 /// Messages of which the format `fields` shows the header only.

@@ -1,6 +1,7 @@
 //! Prints results in the formats of etcdctl.
 
 use castd_common::cli::{self, Failure, Format};
+use castd_common::go::hex_escape;
 use castd_proto::mvccpb::KeyValue;
 
 use super::fields::Show;
@@ -69,10 +70,7 @@ impl Printer {
 
     fn append_line(self, bytes: &[u8], text: &mut Vec<u8>) {
         if self.hex {
-            let digit = |nibble: u8| b"0123456789abcdef"[usize::from(nibble)];
-            text.extend(
-                bytes.iter().flat_map(|byte| [b'\\', b'x', digit(byte >> 4), digit(byte & 15)]),
-            );
+            text.extend(bytes.iter().copied().flat_map(hex_escape));
         } else {
             text.extend_from_slice(bytes);
         }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use castd_client::{Client, Watcher, prefix_end};
 use castd_common::cli::{self, Failure, Format};
 use castd_common::errln;
+use castd_common::go::quote_bytes;
 use castd_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use castd_proto::mvccpb::Event;
 use clap::Parser;
@@ -17,7 +18,7 @@ use tokio::task::JoinSet;
 use super::Context;
 use super::args::{Global, Watch};
 use super::connect::describe;
-use super::fields::{event_type, quote_bytes};
+use super::fields::event_type;
 use super::print::Printer;
 use super::txn::{INVALID_INPUT, split};
 

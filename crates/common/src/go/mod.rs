@@ -11,8 +11,6 @@ pub use duration::{GoDuration, parse_duration};
 pub use grpc::{too_large, with_go_text};
 pub use number::{ParseError, parse_bool, parse_int, parse_uint};
 
-use std::fmt::Write as _;
-
 use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
 
 /// JSON with the escapes of Go. The value has only texts, numbers and lists.
@@ -24,8 +22,36 @@ pub fn to_json(value: &impl serde::Serialize) -> String {
 
 /// Quotes `text` like Go's `%q`.
 pub fn quote(text: &str) -> String {
-    let mut out = String::with_capacity(text.len() + 2);
+    quote_bytes(text.as_bytes())
+}
+
+/// As [`quote`], for bytes that need not be UTF-8.
+pub fn quote_bytes(bytes: &[u8]) -> String {
+    let mut out = String::with_capacity(bytes.len() + 2);
     out.push('"');
+    for chunk in bytes.utf8_chunks() {
+        append_escaped(chunk.valid(), &mut out);
+        for byte in chunk.invalid() {
+            append_hex_escape(*byte, &mut out);
+        }
+    }
+    out.push('"');
+    out
+}
+
+/// A byte as Go's `\xNN`.
+pub fn hex_escape(byte: u8) -> [u8; 4] {
+    let digit = |nibble: u8| b"0123456789abcdef"[usize::from(nibble)];
+    [b'\\', b'x', digit(byte >> 4), digit(byte & 15)]
+}
+
+fn append_hex_escape(byte: u8, out: &mut String) {
+    for ascii in hex_escape(byte) {
+        out.push(char::from(ascii));
+    }
+}
+
+fn append_escaped(text: &str, out: &mut String) {
     for c in text.chars() {
         match c {
             '"' => out.push_str("\\\""),
@@ -37,17 +63,12 @@ pub fn quote(text: &str) -> String {
             '\u{8}' => out.push_str("\\b"),
             '\u{b}' => out.push_str("\\v"),
             '\u{c}' => out.push_str("\\f"),
-            c if (c as u32) < 0x20 || c == '\u{7f}' => {
-                // Writing to a String cannot fail.
-                let _ = write!(out, "\\x{:02x}", c as u32);
-            }
-            '\u{80}'..='\u{ffff}' if !is_printable(c) => out += &format!("\\u{:04x}", c as u32),
-            '\u{10000}'.. if !is_printable(c) => out += &format!("\\U{:08x}", c as u32),
+            '\0'..='\u{1f}' | '\u{7f}' => append_hex_escape(c as u8, out),
+            '\u{80}'..='\u{ffff}' if !is_printable(c) => *out += &format!("\\u{:04x}", c as u32),
+            '\u{10000}'.. if !is_printable(c) => *out += &format!("\\U{:08x}", c as u32),
             c => out.push(c),
         }
     }
-    out.push('"');
-    out
 }
 
 /// Go's rule for characters outside ASCII.

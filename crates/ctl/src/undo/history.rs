@@ -7,12 +7,12 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use castd_archive::{Change, Difference, KeyRange, Observer, Start, State, Target};
 use castd_common::cli::Failure;
+use castd_common::go::quote_bytes;
 use castd_proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 
 use super::args::{Diff, History};
 use super::{Console, Global, check_revision, connect, failure, target};
-use crate::fields::quote_bytes;
 
 pub(super) async fn history(
     global: &Global,

@@ -5,8 +5,7 @@ use std::fmt::Display;
 
 use castd_archive::kubernetes::{Omission, Registry};
 use castd_archive::{Action, Outcome, Step};
-
-use crate::fields::quote_bytes;
+use castd_common::go::quote_bytes;
 
 /// Up to this many keys under one heading are listed one by one.
 const LISTED_KEYS_MAX: usize = 10;

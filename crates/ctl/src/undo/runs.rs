@@ -3,9 +3,8 @@
 use std::cmp::Reverse;
 
 use castd_archive::Run;
+use castd_common::go::quote_bytes;
 use serde_json::{Value, json};
-
-use crate::fields::quote_bytes;
 
 /// Without `--list-keys`, only this many runs are listed.
 const LISTED_MAX: usize = 20;
