@@ -175,7 +175,7 @@ impl MemoryMonitor {
                 monitor.respond_to(usage, Instant::now());
                 let paused_at = Instant::now();
                 thread::park_timeout(monitor.pause());
-                // A pool may have ended the pause.
+                // A pool can unpark this thread at once. Still leave `PAUSE_MIN` between two measurements.
                 thread::sleep(PAUSE_MIN.saturating_sub(paused_at.elapsed()));
             }
         })?;

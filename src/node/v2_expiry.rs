@@ -15,7 +15,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 pub(super) async fn expire_periodically(actors: &ActorSystem) -> ! {
     let mut store = actors.v2_store();
     loop {
-        // An idle member must not wake for this. The wait fails only when the member stops.
+        // Wait until some key has a TTL, so that an idle member runs no timer. The wait fails only
+        // when the member stops.
         let _ = store.wait_for(|store| store.has_expired(i64::MAX)).await;
         tokio::time::sleep(INTERVAL).await;
         let now_ns = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();

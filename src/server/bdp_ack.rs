@@ -39,7 +39,7 @@ enum State {
     Begun(usize),
 }
 
-/// The waiting answer of one connection.
+/// One connection's delayed PING acknowledgement, and the measurements that permit the delay.
 #[derive(Debug, Default)]
 pub(super) struct BdpAck {
     state: State,

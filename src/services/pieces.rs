@@ -191,7 +191,9 @@ impl Task {
             let mut pieces = Vec::new();
             let mut bytes = 0;
             let mut next = Some(position);
-            while let Some(position) = next.take_if(|_| bytes <= ahead_bytes) {
+            while bytes <= ahead_bytes
+                && let Some(position) = next.take()
+            {
                 let piece = plan.read_piece(&view, position, wait)?;
                 bytes += piece.bytes.capacity();
                 next.clone_from(&piece.next);

@@ -67,7 +67,7 @@ impl Cost {
         for request in requests {
             let request = request.borrow();
             let is_past = request.revision > 0 && request.revision < view.revision();
-            // The history of one key takes a few steps, however long it is.
+            // An old revision of a single key is cheap: the store skips most of the key's history.
             reads_past_revision |= is_past && !request.range_end.is_empty();
             keys = keys.saturating_add(keys_to_read(view, request));
         }

@@ -25,9 +25,9 @@ use crate::memory::Pools;
 /// The number of bytes of the backup file that each response carries. The value is etcd's.
 const CHUNK_BYTES: usize = 32 * 1024;
 
-/// The backup thread passes its responses to the network thread in batches of this size. After each
+/// The backup thread passes its responses to the network thread in batches of this many. After each
 /// batch it pauses for a third of the time that the batch took, to leave CPU time for other requests.
-const BATCH_BYTES: usize = 8 * CHUNK_BYTES;
+const BATCH_RESPONSES: usize = 8;
 
 /// The maximum length of the backup thread's pause after a batch of responses. If a batch took
 /// long, the thread was already idle while it waited for a slow client, so a short pause is enough.
@@ -170,7 +170,7 @@ fn send(
         let blob = std::mem::replace(chunk, Vec::with_capacity(CHUNK_BYTES)).into();
         let version = version.clone();
         batch.push(SnapshotResponse { header: None, remaining_bytes, blob, version });
-        if batch.len() == BATCH_BYTES / CHUNK_BYTES {
+        if batch.len() == BATCH_RESPONSES {
             send_batch(std::mem::take(&mut batch))?;
             let pause = batch_started.elapsed() / 3;
             std::thread::sleep(pause.min(PAUSE_MAX));

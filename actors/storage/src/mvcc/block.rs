@@ -195,7 +195,7 @@ impl Block {
                 let range = self.value_range(slot);
                 range.start - span.start..range.end - span.start
             };
-            // As in `value`, a damaged checksum does not cost an empty value.
+            // As in `value`, an empty value stays readable even if its checksum is damaged.
             let is_intact = |bytes: &[u8], slot: usize| {
                 let value = &bytes[in_span(slot)];
                 value.len() == CHECKSUM_LEN
@@ -277,8 +277,8 @@ impl Block {
         if !(self.first..=self.last).contains(&revision) {
             return None;
         }
-        // The guess is right for the first and the last transaction, and if each made one change,
-        // unless a compaction has left gaps.
+        // Guess the slot. The guess is right within the block's first and last transaction, and in a
+        // block whose transactions each changed one key. A compaction can make it wrong.
         let guess = if revision.main == self.first.main {
             (revision.sub - self.first.sub) as usize
         } else if revision.main == self.last.main {

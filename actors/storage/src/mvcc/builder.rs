@@ -57,7 +57,7 @@ fn to_record(revision: Revision, previous: Option<Revision>, pair: KeyValue) -> 
 pub struct StoreBuilder {
     loader: Loader,
     block: BlockBuilder,
-    /// The revisions that the records in `block` have superseded.
+    /// Revisions of older records that the records in `block` make obsolete at the compact revision.
     superseded: Vec<Revision>,
     compact_revision: i64,
     revision: i64,

@@ -68,7 +68,7 @@ impl Pair<'_> {
         KeyValue { key, create_revision, mod_revision: revision.main, version, value, lease }
     }
 
-    /// Size of the encoded `KeyValue`, if its value has `value_bytes`.
+    /// Size of the encoded `KeyValue`, if its value is `value_bytes` long.
     pub(super) fn encoded_bytes(&self, value_bytes: usize) -> usize {
         let Entry { revision, create_revision, version, lease } = self.entry;
         let mut bytes = 0;

@@ -31,7 +31,8 @@ use events::Events;
 use pairs::Pairs;
 
 /// A large response is encoded and sent in *pieces* of about this size. A piece ends with the first
-/// key-value pair or event that brings it to this size. Larger pieces would let slow clients delay other responses for longer.
+/// key-value pair or event that brings it to this size. Larger pieces would let slow clients delay
+/// other responses for longer.
 pub const PIECE_BYTES: usize = 256 << 10;
 
 /// A recipe for encoding a protobuf message piece by piece. It refers to key-value pairs in the

@@ -160,8 +160,8 @@ impl Pairs {
         Ok(at.done == self.count)
     }
 
-    /// Appends `items` to `piece`. Leaves gaps for the saved values, and then fills them in the order
-    /// of the files.
+    /// Appends `items` to `piece`. Values in block files first get a gap in `piece`, and are then
+    /// read block by block.
     fn encode(&self, items: &[Item<'_>], piece: &mut Vec<u8>, wait: MayWait) -> Result<(), Damage> {
         // A single large value is often read again, so it goes through the cache.
         let is_list = self.count > 1;
@@ -170,13 +170,15 @@ impl Pairs {
             let value_bytes = item.value_bytes();
             begin_field(self.field, item.pair.encoded_bytes(value_bytes), piece);
             item.pair.encode_head(value_bytes, piece);
-            match item.value.filter(|_| value_bytes > 0) {
-                Some((block, slot)) if is_list && block.place().is_some() => {
+            if let Some((block, slot)) = item.value
+                && value_bytes > 0
+            {
+                if is_list && block.place().is_some() {
                     gaps.push(WantedValue { at: (block, slot), target: piece.len() });
                     piece.resize(piece.len() + value_bytes, 0);
+                } else {
+                    piece.extend_from_slice(&block.value(slot, wait)?);
                 }
-                Some((block, slot)) => piece.extend_from_slice(&block.value(slot, wait)?),
-                None => {}
             }
             item.pair.encode_tail(piece);
         }
