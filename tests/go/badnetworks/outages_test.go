@@ -129,6 +129,8 @@ func TestProxiesEndTheirConnectionsToAVanishedMember(t *testing.T) {
 			proxy := harness.StartServerProxy(t, command, append(flags, "--endpoints="+member)...)
 			conn := proxy.Conn(t)
 			watch(t, conn, "key")
+			// The harness has a connection too, which stays open. Its last ping may be acknowledged late.
+			awaitUnacknowledged(t, proxy, member, 0, 0)
 			n.Vanish(t, 0)
 			go pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("key")})
 			awaitUnacknowledged(t, proxy, member, 1, 1<<20)
