@@ -13,7 +13,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use castd_actors::framework::{Held, KeptView};
 use castd_actors::messages::watch_hub::Chunk;
 use castd_storage::mvcc::{MessagePlan, PIECE_BYTES, Piece, Position, View};
@@ -35,13 +35,6 @@ pub(crate) const PREVIEW_MARK: [u8; PREFIX_BYTES] = [0x80, 0, 0, 0, 0];
 
 /// The interval at which a waiting response switches to the newest view of the store.
 const VIEW_INTERVAL: Duration = Duration::from_millis(250);
-
-/// A read thread goes on with the next piece until it has more than this size, because the change of
-/// threads costs a fifth of the CPU time of a single piece.
-const AHEAD_BYTES: usize = 1 << 20;
-
-/// Pieces are read ahead only while this much of the budget for unsent responses is free.
-const PLENTIFUL_BYTES: u64 = 16 << 20;
 
 /// Streams one large message, which is read from the store piece by piece. `message` describes what
 /// to read from `view`. Only the first chunk has a nonzero `responses` count, so that the message
@@ -144,63 +137,39 @@ impl Task {
         let mut sent_bytes = 0;
         while let Some(position) = next.clone() {
             let permit = self.wait(sender.reserve()).await?.map_err(|_| Error::Canceled)?;
-            let (mut pieces, mut memory) = self.read(position).await?;
+            let (piece, memory) = self.read(position).await?;
             let unsent = &services.pools().unsent;
             if unsent.has_room() {
-                let mut parts = Vec::new();
-                for piece in pieces {
-                    parts.push(unsent.count(piece.bytes.capacity(), piece.bytes));
-                    next = piece.next;
-                }
-                parts[0].advance(sent_bytes);
-                permit.send(Ok(self.chunk(parts)));
+                let bytes = unsent.count(piece.bytes.capacity(), piece.bytes);
+                permit.send(Ok(self.chunk(bytes.slice(sent_bytes..))));
             } else {
                 drop(permit);
-                let piece = pieces.swap_remove(0);
-                drop(pieces);
-                memory.shrink_to(piece.bytes.capacity() as u64);
                 // Only a whole piece is progress, so that slow readers take turns with the pool.
                 let sending = self.send_frames(sender, &piece.bytes, &mut sent_bytes);
                 let Some(sent) = memory.wait_for(sending).await else { continue };
                 sent?;
-                next = piece.next;
             }
+            next = piece.next;
             sent_bytes = 0;
         }
         Ok(())
     }
 
-    /// Reads the piece at `position` on a read thread, and further pieces if the memory is plentiful.
-    /// Returns the pieces and their memory.
-    async fn read(&mut self, position: Position) -> Result<(Vec<Piece>, Held), ServiceError> {
+    /// Reads the piece at `position` on a read thread. Returns the piece and its memory.
+    async fn read(&mut self, position: Position) -> Result<(Piece, Held), ServiceError> {
         let services = Arc::clone(&self.services);
-        let is_plentiful = services.pools().unsent.0.free() >= PLENTIFUL_BYTES;
-        let ahead_bytes = if is_plentiful { AHEAD_BYTES } else { 0 };
         // A piece can exceed `PIECE_BYTES` by its last item. At worst, that item is a watch event
         // with a value and a previous value, each as large as a request.
-        let piece_bytes_max = services
-            .options
-            .max_request_bytes
-            .saturating_mul(2)
-            .saturating_add(PIECE_BYTES + ahead_bytes);
+        let piece_bytes_max =
+            services.options.max_request_bytes.saturating_mul(2).saturating_add(PIECE_BYTES);
         let mut memory = self.wait(services.pools().pieces.take(piece_bytes_max as u64)).await?;
         let thread_permit = self.wait(services.read_threads.permit(Cost::Page)).await?;
         let plan = Arc::clone(&self.plan);
         let view = Arc::clone(&self.view);
         let read = move |wait| {
-            let mut pieces = Vec::new();
-            let mut bytes = 0;
-            let mut next = Some(position);
-            while bytes <= ahead_bytes
-                && let Some(position) = next.take()
-            {
-                let piece = plan.read_piece(&view, position, wait)?;
-                bytes += piece.bytes.capacity();
-                next.clone_from(&piece.next);
-                pieces.push(piece);
-            }
-            memory.shrink_to(bytes as u64);
-            Ok((pieces, memory))
+            let piece = plan.read_piece(&view, position, wait)?;
+            memory.shrink_to(piece.bytes.capacity() as u64);
+            Ok((piece, memory))
         };
         let read = services.read_threads.run_with(thread_permit, read).await?;
         read.map_err(|damage| services.damaged(damage))
@@ -215,15 +184,15 @@ impl Task {
     ) -> Result<(), ServiceError> {
         for frame in bytes[*sent_bytes..].chunks(SMALL_RESPONSE_BYTES) {
             let permit = self.wait(sender.reserve()).await?.map_err(|_| Error::Canceled)?;
-            permit.send(Ok(self.chunk(vec![Bytes::copy_from_slice(frame)])));
+            permit.send(Ok(self.chunk(Bytes::copy_from_slice(frame))));
             *sent_bytes += frame.len();
         }
         Ok(())
     }
 
-    /// Wraps `parts` in a chunk. Only the first chunk carries the count of responses.
-    fn chunk(&mut self, parts: Vec<Bytes>) -> Chunk {
-        Chunk::new(parts, std::mem::take(&mut self.responses))
+    /// Wraps `part` in a chunk. Only the first chunk carries the count of responses.
+    fn chunk(&mut self, part: Bytes) -> Chunk {
+        Chunk::new(vec![part], std::mem::take(&mut self.responses))
     }
 
     /// Waits for `event`. Meanwhile, regularly switches to the newest view of the store, so that a

@@ -32,7 +32,7 @@ const IMPORT_FILE_BYTES: u64 = 64 << 20;
 const WINDOW_BYTES: u64 = 1 << 20;
 
 /// After this many reads in a row from the page cache, the blocks of a file are no longer prefetched.
-/// A needless prefetch costs as much as a read.
+/// Needless prefetches cost a fifth of the CPU time of a large list.
 const WARM_READS: u64 = 256;
 
 /// The block files in a directory. Only one process may use the directory.

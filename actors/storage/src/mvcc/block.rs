@@ -279,6 +279,7 @@ impl Block {
         }
         // Guess the slot. The guess is right within the block's first and last transaction, and in a
         // block whose transactions each changed one key. A compaction can make it wrong.
+        // Guessing saves a fifth of the CPU time of a list.
         let guess = if revision.main == self.first.main {
             (revision.sub - self.first.sub) as usize
         } else if revision.main == self.last.main {
@@ -307,10 +308,10 @@ impl Block {
         Self { keys: self.keys.with_shared_keys(find), values: self.values.clone(), ..*self }
     }
 
-    /// A copy of the block without its values. Call this after the values were handed to the writer
+    /// Drops the block's values from memory. Call this after the values were handed to the writer
     /// of a block file.
-    pub(super) fn without_values(&self) -> Self {
-        Self { keys: self.keys.clone(), values: Values::Loading, ..*self }
+    pub(super) fn without_values(self) -> Self {
+        Self { values: Values::Loading, ..self }
     }
 
     /// Memory of the block in bytes. Does not count the values, or the bytes of the keys, which are

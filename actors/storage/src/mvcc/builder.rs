@@ -1,9 +1,11 @@
 //! Builds a store from records such as those in etcd's database. In castd, each record links to the
 //! previous change of its key. The input lacks these links, so the builder adds them.
 
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use castd_proto::mvccpb::KeyValue;
 
 use super::block::{BLOCK_BYTES, BlockBuilder};
@@ -57,8 +59,9 @@ fn to_record(revision: Revision, previous: Option<Revision>, pair: KeyValue) -> 
 pub struct StoreBuilder {
     loader: Loader,
     block: BlockBuilder,
-    /// Revisions of older records that the records in `block` make obsolete at the compact revision.
-    superseded: Vec<Revision>,
+    /// For each key in `block`, the revision of its newest change. The index does not have these
+    /// changes yet.
+    in_block: HashMap<Bytes, Revision>,
     compact_revision: i64,
     revision: i64,
 }
@@ -68,10 +71,11 @@ impl StoreBuilder {
     /// visible at that revision. If `files` is given, the values are written to these block files
     /// instead of staying in memory.
     pub fn new(compact_revision: i64, files: Option<Arc<BlockFiles>>) -> Self {
-        let mut loader = Loader::new(files);
+        let loader = Loader::new(files);
         let block = BlockBuilder::default();
-        let revision = loader.store_mut().revision();
-        Self { loader, block, superseded: Vec::new(), compact_revision, revision }
+        let in_block = HashMap::new();
+        let revision = loader.store().revision();
+        Self { loader, block, in_block, compact_revision, revision }
     }
 
     /// The newest revision.
@@ -84,11 +88,14 @@ impl StoreBuilder {
     /// # Errors
     /// When records cannot be written.
     pub fn push(&mut self, revision: Revision, pair: KeyValue) -> io::Result<()> {
-        let mut record = to_record(revision, None, pair);
-        self.superseded
-            .extend(self.loader.store_mut().index_record(&mut record, self.compact_revision));
+        // The key's previous change is in the current block, or else in the index.
+        let previous_in_block = self.in_block.insert(pair.key.clone(), revision);
+        let previous = previous_in_block.or_else(|| {
+            let entry = self.loader.store().index.get(&pair.key)?;
+            Some(entry.revision)
+        });
         self.revision = self.revision.max(revision.main);
-        self.block.push(&record);
+        self.block.push(&to_record(revision, previous, pair));
         if self.block.bytes() >= BLOCK_BYTES {
             self.end_block()?;
         }
@@ -109,7 +116,8 @@ impl StoreBuilder {
 
     /// Hands the current block to the loader, and starts an empty block.
     fn end_block(&mut self) -> io::Result<()> {
+        self.in_block.clear();
         let Some(block) = std::mem::take(&mut self.block).finish() else { return Ok(()) };
-        self.loader.add_indexed(LogBlock::new(block), std::mem::take(&mut self.superseded))
+        self.loader.add(block, self.compact_revision)
     }
 }

@@ -127,27 +127,19 @@ impl Store {
     /// Adds the next block of a checkpoint or snapshot to the store. Blocks must come in revision
     /// order. `compact_revision` is the compact revision of the state that is being loaded.
     pub fn load(&mut self, entry: &LogBlock, compact_revision: i64) {
-        let superseded = self.index_block(entry, compact_revision);
-        self.load_indexed(entry, superseded);
+        self.load_block(entry, compact_revision);
     }
 
-    /// Adds the live records of a block to the indexes. Returns the revisions that they supersede.
-    pub(super) fn index_block(&mut self, entry: &LogBlock, compact_revision: i64) -> Vec<Revision> {
+    /// Adds the next block of a checkpoint or snapshot to the store. Returns the copy of the block
+    /// that is now in the log.
+    pub(super) fn load_block(&mut self, entry: &LogBlock, compact_revision: i64) -> Arc<Block> {
         let mut superseded = Vec::new();
         for slot in entry.live_slots() {
-            let mut record = entry.block.record_keys(slot);
-            superseded.extend(self.index_record(&mut record, compact_revision));
+            let record = entry.block.record_keys(slot);
+            if let Some(previous) = self.load_record(&record, compact_revision) {
+                superseded.push(previous);
+            }
         }
-        superseded
-    }
-
-    /// Adds a block whose records are in the indexes, and marks the `superseded` records for removal.
-    /// Returns the copy of the block that is now in the log.
-    pub(super) fn load_indexed(
-        &mut self,
-        entry: &LogBlock,
-        superseded: Vec<Revision>,
-    ) -> Arc<Block> {
         let block = entry.block.with_shared_keys(|key, previous| self.shared_key(key, previous));
         let block = Arc::new(block);
         self.log.push_sealed(LogBlock::with_dead(Arc::clone(&block), entry.dead.clone()));
@@ -158,28 +150,18 @@ impl Store {
         block
     }
 
-    /// Adds a record to the indexes. Records must come in revision order. A record without a link to
-    /// the previous change of its key gets that link.
+    /// Adds a record to the indexes. Records must come in revision order.
     ///
     /// If the record is at or before the compact revision, the previous record of its key can no
     /// longer be read. The revision of that previous record is then returned, so that the caller
     /// can mark it for removal.
-    pub(super) fn index_record(
-        &mut self,
-        record: &mut Record,
-        compact_revision: i64,
-    ) -> Option<Revision> {
+    fn load_record(&mut self, record: &Record, compact_revision: i64) -> Option<Revision> {
         let (previous, _) = self.index.update(&record.key, |_| Entry {
             revision: record.revision,
             create_revision: record.create_revision,
             version: record.version,
             lease: record.lease,
         });
-        if let Some(previous) = previous
-            && record.previous == Revision::ZERO
-        {
-            record.previous = previous.revision;
-        }
         self.revision = self.revision.max(record.revision.main);
         if record.revision.main > compact_revision {
             self.shortcuts.add(record);

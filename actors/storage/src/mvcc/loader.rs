@@ -8,7 +8,6 @@ use super::block::Block;
 use super::checkpoint::{StoreMeta, finish_file};
 use super::log::LogBlock;
 use super::store::Store;
-use crate::Revision;
 use crate::block_file::{BlockFileWriter, BlockFiles, NoWait, ReceivedFiles};
 
 /// The loader keeps this many bytes of values in memory before it starts to write block files. So
@@ -39,8 +38,8 @@ impl Loader {
     }
 
     /// The store with the blocks that were added so far. Their values cannot be read yet.
-    pub(super) fn store_mut(&mut self) -> &mut Store {
-        &mut self.store
+    pub(super) fn store(&self) -> &Store {
+        &self.store
     }
 
     /// Adds the next block to the store. `compact_revision` is the compact revision of the snapshot
@@ -49,23 +48,11 @@ impl Loader {
     /// # Errors
     /// When the block's values cannot be written to a file.
     pub(crate) fn add(&mut self, block: Block, compact_revision: i64) -> io::Result<()> {
-        let entry = LogBlock::new(block);
-        let superseded = self.store.index_block(&entry, compact_revision);
-        self.add_indexed(entry, superseded)
-    }
-
-    /// As [`Self::add`], for a block whose records are in the store's indexes, and have superseded the
-    /// records at these revisions.
-    pub(super) fn add_indexed(
-        &mut self,
-        entry: LogBlock,
-        superseded: Vec<Revision>,
-    ) -> io::Result<()> {
         let dir = match &self.files.dir {
             Some(dir) if self.store.unsaved_bytes() >= KEPT_BYTES.min(dir.file_bytes()) => dir,
             _ => {
                 // There is no directory, or the store is still small: keep the values in memory.
-                self.store.load_indexed(&entry, superseded);
+                self.store.load(&LogBlock::new(block), compact_revision);
                 return Ok(());
             }
         };
@@ -78,11 +65,10 @@ impl Loader {
                 self.open.insert((writer, Vec::new()))
             }
         };
-        let block = entry.block;
         let values = block.values(NoWait).expect("the values of a new block are in memory");
         let is_full = writer.add(block.keys().file_bytes(), &values)?;
         let entry = LogBlock::new(block.without_values());
-        blocks.push(self.store.load_indexed(&entry, superseded));
+        blocks.push(self.store.load_block(&entry, compact_revision));
         if is_full {
             self.finish_file()?;
         }
