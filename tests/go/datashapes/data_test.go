@@ -19,6 +19,9 @@ type shape struct {
 	fill                    func(s *store)
 	// watch returns the key and the options of watcher i of n.
 	watch func(s *store, i int) (string, []clientv3.OpOption)
+	// operations replace the usual ones.
+	operations []operation
+	hasV2      bool
 }
 
 // keysPerWatcher is the number of keys for each watcher in the shapes with watchers.
@@ -42,6 +45,8 @@ var shapes = []shape{
 	{name: "key-watchers", n: 300, keyBytes: 70, valueBytes: 8, fill: fillWatched, watch: watchKey},
 	{name: "range-watchers", n: 300, keyBytes: 70, valueBytes: 8, fill: fillWatched, watch: watchOwnRange},
 	{name: "overlapping-watchers", n: 50, keyBytes: 70, valueBytes: 8, fill: fillFixed, watch: watchAllKeys},
+	{name: "connections", n: 200, keyBytes: 70, valueBytes: 256, operations: crowdOperations},
+	{name: "v2", n: 200, keyBytes: 70, valueBytes: 256, operations: v2Operations, hasV2: true},
 }
 
 // key returns keys that differ only at their end.

@@ -89,6 +89,13 @@ var operations = []operation{
 	{"idle for a second", constant, func(*store) { time.Sleep(time.Second) }},
 	{"hash", linear, func(s *store) { s.check(s.client.HashKV(s.ctx, s.Addr, 0)) }},
 	{"backup", linear, backup},
+	{"list with the tool", linear, listWithTool("simple")},
+	{"list with the tool as JSON", linear, listWithTool("json")},
+	{"list with the tool as fields", linear, listWithTool("fields")},
+	{"save with the tool", linear, func(s *store) { s.runTool(s.ctl, "--endpoints", s.URL(), "snapshot", "save", s.backupPath()) }},
+	{"restore", linear, func(s *store) {
+		s.runTool(s.utl, "snapshot", "restore", s.backupPath(), "--data-dir", s.DataDir()+"-restored")
+	}},
 	{"restart", linear, restart},
 	{"resume watchers", linear, createWatchers},
 	{"revoke a lease", linear, func(s *store) { s.check(s.client.Revoke(s.ctx, s.lease)) }},

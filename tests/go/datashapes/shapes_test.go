@@ -40,6 +40,11 @@ type store struct {
 	lease         clientv3.LeaseID
 	// awaitDeletion returns when the shape's watchers have received the deletion of all keys.
 	awaitDeletion func()
+	// ctl and utl are the product's tools, and toolCPU is the CPU time that they have used.
+	ctl, utl string
+	toolCPU  time.Duration
+	// crowd has one watcher for each connection.
+	crowd []clientv3.WatchChan
 }
 
 const prefix = "/registry/"
@@ -79,6 +84,7 @@ func measure(stores [2]*store, op operation) (used [2]usage) {
 	var before [2]time.Duration
 	for at, s := range stores {
 		pid := s.Pid()
+		s.toolCPU = 0
 		before[at] = s.CPU(s.TB)
 		if op.run(s); s.Pid() != pid {
 			before[at] = 0
@@ -96,18 +102,31 @@ func measure(stores [2]*store, op operation) (used [2]usage) {
 			isBusy = isBusy || before[at]+used[at].cpu-last[at] > noise
 		}
 	}
+	for at, s := range stores {
+		used[at].cpu += s.toolCPU
+	}
 	return used
 }
 
 func measureShape(b *testing.B, shape shape) []cell {
+	operations := operations
+	if shape.operations != nil {
+		operations = shape.operations
+	}
 	cells := make([]cell, len(operations))
 	for size, n := range []int{shape.n, 10 * shape.n} {
 		var stores [2]*store
 		flags := []string{"--max-txn-ops=1000", "--max-request-bytes=4000000"}
-		for at, server := range []*harness.Server{harness.StartAlone(b, flags...), harness.StartReference(b, flags...)} {
+		etcd := harness.Etcd(b, "3.7")
+		if shape.hasV2 {
+			etcd, flags = harness.Etcd(b, "3.5"), append(flags, "--enable-v2")
+		}
+		for at, server := range []*harness.Server{harness.StartAlone(b, flags...), harness.StartBinary(b, etcd, flags...)} {
 			stores[at] = &store{TB: b, Server: server, ctx: harness.Context(b, time.Hour), shape: shape, n: n}
 			stores[at].connect("")
 		}
+		stores[0].ctl, stores[0].utl = harness.ToolPath("castctl"), harness.ToolPath("castutl")
+		stores[1].ctl, stores[1].utl = harness.Reference(b, "etcdctl-3.7"), harness.Etcdutl(b)
 		for at, op := range operations {
 			cells[at].shape, cells[at].operation = shape.name, op
 			cells[at].usage[size] = measure(stores, op)

@@ -116,3 +116,14 @@ fn watches_below_a_deleted_directory_are_notified_if_their_key_existed() {
     assert_eq!(["/1/d", "/1/d/a", "/1/d/b", "/1"].map(notifications), [2, 1, 0, 0]);
     assert_eq!(event.notifications(b"/1", true), 1);
 }
+
+#[test]
+fn size_estimate_counts_only_the_listed_levels() {
+    let mut store = store();
+    store.apply(&request("PUT", "/1/a/b/large", &"v".repeat(10_000))).unwrap();
+    let fits = |path: &str, levels| {
+        store.get(path.as_bytes()).unwrap().room_after(path.len(), levels, 10_000).is_some()
+    };
+    assert!(fits("/1/a", 1));
+    assert!(!fits("/1/a", 2) && !fits("/1/a/b", 1) && !fits("/1/a/b/large", 0));
+}
