@@ -22,6 +22,7 @@
 // | `server` | listeners and connections |
 // | `api` | the adapters for gRPC, JSON, the v2 API and plain HTTP |
 // | `services` | the handlers of etcd's services |
+// | `limits`, `audit_log` | the rules that limit clients; the file of `--audit-log` |
 // | `diagnostics` | slow requests, traffic by client and prefix, traces, CPU profiles |
 // | `metrics` | the metrics of the services and of the process, under etcd's names |
 // | `config` | flags, environment variables, configuration file |
@@ -30,6 +31,7 @@
 
 mod allocator;
 mod api;
+mod audit_log;
 mod auth;
 mod bootstrap;
 pub mod config;
@@ -37,6 +39,7 @@ mod control_groups;
 mod data_dir;
 mod diagnostics;
 mod error;
+mod limits;
 mod memory;
 mod methods;
 mod metrics;

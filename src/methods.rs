@@ -118,7 +118,7 @@ macro_rules! methods {
 
             /// Whether a learner serves this method, at least for some requests.
             pub fn is_for_learners(self) -> bool {
-                matches!(self, Self::Range | Self::Status | Self::Snapshot | Self::Activity)
+                matches!(self, Self::Range | Self::Status | Self::Snapshot | Self::Activity | Self::Limits)
             }
 
             /// Whether the method reads or changes keys. A quarantined member, whose data may be
@@ -193,6 +193,7 @@ methods! {
     HealthCheck: "grpc.health.v1.Health" / "Check" Unary Anyone;
     HealthWatch: "grpc.health.v1.Health" / "Watch" ServerStream Anyone;
     Activity: "castdpb.Diagnostics" / "Activity" Unary Admin;
+    Limits: "castdpb.Diagnostics" / "Limits" Unary Anyone;
     HealthList: "grpc.health.v1.Health" / "List" Unary Anyone;
 }
 
@@ -230,7 +231,7 @@ mod tests {
             .filter(|method| method.is_for_learners())
             .map(|m| m.name())
             .collect();
-        assert_eq!(names, ["Range", "Status", "Snapshot", "Activity"]);
+        assert_eq!(names, ["Range", "Status", "Snapshot", "Activity", "Limits"]);
     }
 
     #[test]

@@ -27,6 +27,9 @@ mod secrets;
 pub use castd_raft_proto::eraftpb;
 pub use error::{Code, Error};
 
+/// The key with the rules that limit clients.
+pub const LIMITS_KEY: &[u8] = b"castd/limits";
+
 /// The descriptors of all messages and services, with their comments, as an encoded
 /// `FileDescriptorSet`.
 pub const FILE_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -107,6 +107,8 @@ pub(crate) fn assemble(
         compaction_sleep_interval: duration("compaction-sleep-interval"),
         watch_progress_notify_interval: duration("watch-progress-notify-interval"),
         watch_progress_for_all: settings.bool("watch-progress-for-all"),
+        audit_log: tls::path(settings, "audit-log"),
+        audit_log_max_mib: settings.uint("audit-log-max-megabytes"),
         notices: Vec::new(),
     };
     Ok(config)

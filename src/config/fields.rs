@@ -37,6 +37,9 @@ impl Config {
         self.check(has_data)
     }
 
+    /// The audit log's size is divided among this many files, each of at least 1 MiB.
+    pub(crate) const AUDIT_LOG_FILES: u64 = 5;
+
     /// As in etcd, a zero or an empty path stands for the default.
     fn fill_defaults(&mut self) {
         let defaults = Settings::defaults();
@@ -148,6 +151,12 @@ impl Config {
     }
 
     fn check(&self, has_data: bool) -> Result<(), String> {
+        if self.audit_log_max_mib < Self::AUDIT_LOG_FILES {
+            return Err(format!(
+                "--audit-log-max-megabytes must be at least {}",
+                Self::AUDIT_LOG_FILES
+            ));
+        }
         checks::check_listen_urls(&self.listen)?;
         checks::check_advertised_urls(&self.advertise_peer_urls, &self.advertise_client_urls)?;
         checks::check_timing(self.heartbeat_ms, self.election_ms)?;

@@ -152,6 +152,10 @@ pub struct Config {
     pub watch_progress_notify_interval: Duration,
     /// Whether watchers that did not ask for progress notifications get them too.
     pub watch_progress_for_all: bool,
+    /// The file that gets a line for each change.
+    pub audit_log: Option<PathBuf>,
+    /// The total size of that file and its older parts, in MiB; at least 5.
+    pub audit_log_max_mib: u64,
 
     /// Log lines about the configuration, to be written once the logger is open.
     pub notices: Vec<Notice>,

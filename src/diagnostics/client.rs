@@ -4,10 +4,9 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use super::tally::Group;
+use castd_common::clients::USER_CHARS_MAX;
 
-/// Reports truncate user names to this number of characters.
-const NAME_CHARS_MAX: usize = 100;
+use super::tally::Group;
 
 /// A client, or a group of clients.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -75,9 +74,9 @@ pub(super) fn user_name(name: &Arc<str>) -> Option<Arc<str>> {
     if name.is_empty() {
         return None;
     }
-    if name.len() <= NAME_CHARS_MAX {
+    if name.len() <= USER_CHARS_MAX {
         return Some(Arc::clone(name));
     }
-    let truncated: String = name.chars().take(NAME_CHARS_MAX).collect();
+    let truncated: String = name.chars().take(USER_CHARS_MAX).collect();
     Some(truncated.into())
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use castd_actors::actor_system::ActorSystem;
-use castd_common::holders::host_of;
+use castd_common::clients::{ClientName, Source};
 use castd_proto::castdpb::Holding;
 use castd_storage::Error;
 
@@ -11,30 +11,17 @@ use super::tally::{Counts, Group, Tally};
 
 const ROWS_MAX: usize = 256;
 
-/// The name of a client that holds watchers or leases: `user@host:port` for a connection,
-/// `user@host` for all connections of a host, or empty for all clients.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Holder {
-    name: Arc<str>,
-}
-
-impl Group for Holder {
+impl Group for ClientName {
     fn parent(&self) -> Option<Self> {
-        if self.name.is_empty() {
-            return None;
-        }
-        // The parent of a connection is its host. The parent of a host is the group of all clients,
-        // which has the empty name.
-        let parent_name = host_of(&self.name).unwrap_or_default();
-        Some(Self { name: parent_name.into() })
+        Self::parent(self)
     }
 
     fn depth(&self) -> usize {
-        if self.name.is_empty() {
-            return 0;
+        match self.source {
+            Source::Connection(_) => 3,
+            Source::Host(_) | Source::Unix => 2,
+            Source::Any => usize::from(self.user.is_some()),
         }
-        let is_connection = host_of(&self.name).is_some();
-        if is_connection { 2 } else { 1 }
     }
 }
 
@@ -56,7 +43,7 @@ impl Counts for Held {
 }
 
 /// Returns the clients that hold the most watchers and leases, in descending order. Connections
-/// that hold only a few are merged into one row for their host.
+/// that hold only a few are merged into one row for their host, and such hosts into one row for their user.
 pub(crate) async fn holdings(actors: &ActorSystem) -> Result<Vec<Holding>, Error> {
     let watchers = actors.watchers_by_stream().await?;
     let leases = actors.lease_manager().leases_by_client().await?;
@@ -66,15 +53,15 @@ pub(crate) async fn holdings(actors: &ActorSystem) -> Result<Vec<Holding>, Error
 
 /// Adds up the counts of watchers and of leases by client name, and returns the largest rows.
 fn sum(watchers: Vec<(Arc<str>, u64)>, leases: Vec<(Arc<str>, u64)>) -> Vec<Holding> {
-    let mut tally: Tally<Holder, Held> = Tally::new(ROWS_MAX);
+    let mut tally: Tally<ClientName, Held> = Tally::new(ROWS_MAX);
     for (client, count) in watchers {
-        tally.row(Holder { name: client }).watchers += count;
+        tally.row(ClientName::parse(&client)).watchers += count;
     }
     for (client, count) in leases {
-        tally.row(Holder { name: client }).leases += count;
+        tally.row(ClientName::parse(&client)).leases += count;
     }
-    let to_holding = |(holder, held): (Holder, Held)| Holding {
-        client: holder.name.to_string(),
+    let to_holding = |(holder, held): (ClientName, Held)| Holding {
+        client: holder.to_string(),
         watchers: held.watchers,
         leases: held.leases,
     };
@@ -93,5 +80,12 @@ mod tests {
             rows.iter().map(|it| (&*it.client, it.watchers, it.leases)).collect();
         rows.sort_unstable();
         assert_eq!(rows, [("10.0.0.1", 3000, 0), ("a@[::1]:7", 3000, 0), ("unix", 0, 5)]);
+    }
+
+    #[test]
+    fn user_of_many_hosts_is_one_row() {
+        let streams = (0..200).map(|n| (format!("search@10.0.0.{n}:7").into(), 20));
+        let [row] = &sum(streams.collect(), Vec::new())[..] else { panic!("one row") };
+        assert_eq!((&*row.client, row.watchers), ("search@*", 4000));
     }
 }

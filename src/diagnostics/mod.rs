@@ -26,7 +26,7 @@ pub(crate) use stored::stored_by_prefix;
 pub(crate) use timeline::Stage;
 pub use traces::Traces;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -106,6 +106,11 @@ pub(crate) struct Observer {
 }
 
 impl Observer {
+    /// The client's host; `None` for a Unix socket.
+    pub(crate) fn host(&self) -> Option<IpAddr> {
+        self.remote.map(|remote| remote.ip().to_canonical())
+    }
+
     /// The client's address, for logs.
     pub(crate) fn remote_address(&self) -> String {
         client::Client::new(self.remote, None).to_string()

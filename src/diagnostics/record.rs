@@ -10,6 +10,7 @@ use castd_storage::prefix::KeyPrefix;
 use castd_storage::summary::Summary;
 use http::HeaderMap;
 use parking_lot::Mutex;
+use prometheus::IntGauge;
 use tokio::sync::oneshot;
 use tonic::Code;
 
@@ -139,6 +140,19 @@ impl CallRecord {
         self.update(|progress| progress.response_count = count);
     }
 
+    /// Counts the keys and values of an applied write, in the metrics of the user.
+    pub(crate) fn wrote(&self, bytes: u64) {
+        if let Some(users) = &self.metrics().users {
+            self.update(|progress| users.of(progress.user.as_ref()).written_bytes.inc_by(bytes));
+        }
+    }
+
+    /// The metric of the user's watchers, if the member has metrics by user.
+    pub(crate) fn user_watchers(&self) -> Option<IntGauge> {
+        let users = self.metrics().users.as_ref()?;
+        Some(users.of(self.progress.lock().as_ref()?.user.as_ref()).watchers.clone())
+    }
+
     /// The name of the client in reports.
     pub(crate) fn client_name(&self) -> String {
         let user = self.progress.lock().as_ref().and_then(|progress| progress.user.clone());
@@ -201,6 +215,11 @@ impl CallRecord {
         // member they would be the largest entry in that report.
         if self.method == Method::Activity {
             return;
+        }
+        if let Some(users) = &self.metrics().users
+            && amount.requests > 0
+        {
+            users.of(progress.user.as_ref()).requests.inc_by(amount.requests);
         }
         let request_key = progress.summary.as_ref().map(|summary| &summary.key);
         let key = request_key.filter(|key| !key.is_empty());

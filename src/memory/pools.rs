@@ -44,6 +44,8 @@ pub struct Pools {
     /// The responses that wait for each client, also in its socket. This pool has no size: it is
     /// wanted when the measured memory is short. The client's connection is then reset.
     pub backlogs: Pool,
+    /// Bytes of the changes that wait for the audit log. None is reclaimed: further changes are dropped.
+    pub audit_log: Pool,
     /// Room for writes to clients' sockets.
     pub(crate) sockets: Arc<SocketRoom>,
     /// Room for the copies of events, and for the pieces of JSON, that are passed to connections.
@@ -57,6 +59,7 @@ pub(crate) struct PoolSizes {
     pub(crate) request_bytes: u64,
     pub(crate) response_bytes: u64,
     pub(crate) view_bytes: u64,
+    pub(crate) audit_bytes: u64,
 }
 
 impl Default for Pools {
@@ -75,6 +78,7 @@ impl Default for Pools {
             metrics: Pool::with_patience(Duration::from_secs(1)),
             peers: Pool::with_patience(Duration::from_secs(1)),
             backlogs: Pool::with_patience(Duration::from_millis(20)),
+            audit_log: Pool::new(u64::MAX),
             sockets: Arc::default(),
             events: SocketRoom::default(),
         }
@@ -90,6 +94,7 @@ impl Pools {
         self.unsent.0.resize(sizes.response_bytes / 2);
         self.compacted_views.pool.resize(sizes.view_bytes);
         self.backup_views.pool.resize(sizes.view_bytes);
+        self.audit_log.resize(sizes.audit_bytes);
     }
 
     /// Unsent responses cannot be reclaimed, and while their pool is full, every response costs more.

@@ -12,6 +12,7 @@ mod features;
 mod memory;
 mod process;
 mod services;
+mod users;
 mod v2;
 
 use prometheus::core::Collector;
@@ -33,6 +34,7 @@ pub struct Metrics {
     pub calls: CallMetrics,
     /// Metrics of proposals, reads and health checks.
     pub services: ServiceMetrics,
+    pub(crate) users: Option<users::UserMetrics>,
 }
 
 /// Renders the response body of `/metrics`. This reads files in `/proc`, so call it on a thread
@@ -42,7 +44,7 @@ pub(crate) fn gather_text(registry: &Registry) -> prometheus::Result<String> {
 }
 
 impl Metrics {
-    /// Registers all metrics. `extensive` adds a histogram of handling times by method.
+    /// Registers all metrics. `extensive` adds a histogram of handling times by method, and the metrics by user.
     ///
     /// # Errors
     /// When a metric is already registered.
@@ -50,6 +52,7 @@ impl Metrics {
         Ok(Self {
             calls: CallMetrics::new(registry, extensive)?,
             services: ServiceMetrics::new(registry)?,
+            users: extensive.then(|| users::UserMetrics::new(registry)).transpose()?,
         })
     }
 }

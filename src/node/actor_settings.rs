@@ -10,6 +10,7 @@ use castd_actors::cluster_monitor::MonitorSettings;
 use castd_actors::compactor::{AutoCompaction, CompactorSettings, ScrubPace};
 use castd_actors::framework::{FatalReport, Runtime};
 use castd_actors::lease_manager::LeaseSettings;
+use castd_actors::messages::audit_log::AuditEdge;
 use castd_actors::messages::cluster_monitor::Quarantine;
 use castd_actors::mvcc::{CheckpointPolicy, MvccSettings};
 use castd_actors::peer_transport::{Dialer, EtcdLimits, PeerSettings};
@@ -75,6 +76,7 @@ pub(super) struct Prepared<'a> {
     pub(super) dialer: &'a Dialer,
     pub(super) monitor: MonitorSettings,
     pub(super) fatal: FatalReport,
+    pub(super) audit_log: Option<AuditEdge>,
 }
 
 pub(super) fn actor_system_config(
@@ -82,7 +84,7 @@ pub(super) fn actor_system_config(
     opened: &Opened,
     prepared: Prepared<'_>,
 ) -> ActorSystemConfig {
-    let Prepared { plan, memory, registry, dialer, monitor, fatal } = prepared;
+    let Prepared { plan, memory, registry, dialer, monitor, fatal, audit_log } = prepared;
     let fragment_bytes = config.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES as u64);
     let compaction_batch = usize::try_from(config.compaction_batch_limit).unwrap_or(usize::MAX);
     let pools = memory.monitor.pools();
@@ -135,6 +137,7 @@ pub(super) fn actor_system_config(
         pending_writes: pools.pending_writes.clone(),
         unsent: pools.unsent.clone(),
         kept_views: pools.compacted_views.clone(),
+        audit_log,
         registry: registry.clone(),
         runtime: Runtime { fatal, ..base.runtime },
         basics: base.basics,

@@ -27,6 +27,8 @@ pub(crate) fn server_options(
     let keepalive_interval = config.keepalive.interval;
     Ok(ServerOptions {
         services: ServiceOptions {
+            limits: Arc::default(),
+            is_audited: config.audit_log.is_some(),
             version: ETCD_VERSION.to_owned(),
             max_request_bytes: to_usize(config.max_request_bytes),
             backups_max: plan.backups,

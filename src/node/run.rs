@@ -1,5 +1,6 @@
 //! Starts a member, runs it, and stops it.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use castd_actors::actor_system::data_dir::{InitialState, OpenError, Opened, RealDataDir, open};
@@ -24,6 +25,7 @@ use super::replayed_tokens::Absence;
 use super::shutdown::{Held, inform_watchers, transfer_leadership};
 use super::startup::Startup;
 use super::{RunError, clocks, v2_expiry};
+use crate::audit_log::{AuditLog, AuditLogError};
 use crate::bootstrap::peers::check_before_migration;
 use crate::bootstrap::{bootstrap_or_join, check_supported, join, warn_if_alone};
 use crate::config::{Config, Discovery};
@@ -32,6 +34,7 @@ use crate::data_dir::files::failed;
 use crate::data_dir::owner::AsOwner;
 use crate::data_dir::{DataDir, find_data_nearby, warn_if_temporary};
 use crate::diagnostics::Traces;
+use crate::limits::Follower;
 use crate::memory::MemoryMonitor;
 use crate::metrics::register_features;
 use crate::migration::restored_log::move_restored_log;
@@ -127,6 +130,8 @@ async fn run_member(
     let plan = Plan::new(Resources::of_process(config, &monitor));
     let memory = PlannedMemory::start(config, plan, monitor, owns_process, &registry)?;
 
+    let audit_log = start_audit_log(config, &memory, &registry)?;
+
     let member_dir = config.member_dir();
     let mut options = server_options(config, &plan, &memory.monitor).map_err(RunError::Listen)?;
     let dialer = tls::configure(config, plan.handshake_threads, &mut options)?;
@@ -196,6 +201,7 @@ async fn run_member(
         dialer: &dialer,
         monitor,
         fatal: fatal.panic_report(),
+        audit_log: audit_log.as_ref().map(|log| log.edge.clone()),
     };
     let mut actors_config = actor_system_config(config, &opened, prepared);
     if is_temporary {
@@ -228,13 +234,14 @@ async fn run_member(
         arbiters.push(running.consensus_arbiter());
     }
     options.services.traces = start_traces(config);
+    let limits = Follower::new(Arc::clone(&options.services.limits), actors.clone(), &registry)?;
     let server = serve(listeners, &actors, &registry, &options, &arbiters)?;
     control.status.send_replace(Status { endpoints, is_started: true, ..Status::default() });
     let on_ready = || {
         drop(startup);
         control.status.send_modify(|status| status.is_ready = true);
     };
-    let duties = Duties { sampler: &sampler, absence: &absence, disk: &disk, check_hashes };
+    let duties = Duties { sampler: &sampler, absence: &absence, disk: &disk, limits, check_hashes };
     let ending = tokio::select! {
         () = control.stop.cancelled() => Ending::Requested,
         exit = exits.next() => ending_of(exit, &fatal)?,
@@ -279,6 +286,16 @@ async fn end_process_at_failure(exits: &mut ExitReceiver, fatal: &Fatal) -> ! {
             fatal.end_process(actor, failure);
         }
     }
+}
+
+fn start_audit_log(
+    config: &Config,
+    memory: &PlannedMemory,
+    registry: &Registry,
+) -> Result<Option<AuditLog>, AuditLogError> {
+    let Some(path) = &config.audit_log else { return Ok(None) };
+    let pool = memory.monitor.pools().audit_log.clone();
+    AuditLog::start(path, config.audit_log_max_mib, pool, registry).map(Some)
 }
 
 /// Starts distributed tracing, if it is configured. As in etcd, a failure is only logged, and does
@@ -391,6 +408,7 @@ struct Duties<'a> {
     sampler: &'a Sampler,
     absence: &'a Absence,
     disk: &'a RealDisk,
+    limits: Follower,
     /// Whether to run the initial corruption check.
     check_hashes: bool,
 }
@@ -408,7 +426,7 @@ async fn serve_clients(
     duties: Duties<'_>,
     on_ready: impl FnOnce(),
 ) -> ! {
-    let Duties { sampler, absence, disk, check_hashes } = duties;
+    let Duties { sampler, absence, disk, mut limits, check_hashes } = duties;
     let catching_up = async {
         // Publishing goes through the log. So when it returns, this member has applied all entries
         // that were committed before its start.
@@ -434,6 +452,7 @@ async fn serve_clients(
     // connected, and end their watches.
     let joining = join::finish(config, disk, actors).shared();
     let _ = tokio::time::timeout(config.request_timeout(), joining.clone()).await;
+    limits.refresh().await;
     server.accept_clients();
     // The Testcontainers library waits for this log line to detect that the member is ready.
     tracing::info!(service = "", status = "SERVING", "grpc service status changed");
@@ -448,6 +467,7 @@ async fn serve_clients(
     tokio::select! {
         (never, ..) = tasks => never,
         never = absence.record_time_periodically(actors) => never,
+        never = limits.follow() => never,
         never = full_memory::log_changes(actors) => never,
     }
 }

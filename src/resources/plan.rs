@@ -246,6 +246,7 @@ impl Plan {
                 response_bytes,
                 // The plan has room for a second store.
                 view_bytes: keys.used_bytes,
+                audit_bytes: (memory / 32).clamp(MIB, 32 * MIB),
             },
             stream_window_bytes: window_bytes
                 .clamp(128 << 10, ServerOptions::STREAM_WINDOW_BYTES_MAX),

@@ -1,10 +1,12 @@
-//! The Diagnostics service, which `castctl top` calls.
+//! The Diagnostics service, which `castctl top` and `castctl limit` call.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use castd_actors::messages::watch_hub::LaggingWatchers;
-use castd_proto::castdpb::{ActivityRequest, ActivityResponse, LaggingStream};
+use castd_proto::castdpb::{
+    ActivityRequest, ActivityResponse, LaggingStream, LimitsRequest, LimitsResponse,
+};
 use castd_storage::summary::Summary;
 use castd_storage::{Code, KeyRange};
 
@@ -40,6 +42,17 @@ pub(crate) async fn activity(
         let count = move |_| stored_by_prefix(&actors.view());
         response.stored = call.services.read_threads.run(Cost::Report, count).await?;
     }
+    Ok(response.into())
+}
+
+/// Reports which rules this member enforces.
+pub(crate) async fn limits(call: Call, _request: LimitsRequest) -> ServiceResult<LimitsResponse> {
+    let actors = &call.services.actors;
+    let response = LimitsResponse {
+        member_id: actors.identity().member_id.get(),
+        members: actors.view().cluster().members.len() as u64,
+        revision: call.services.options.limits.revision(),
+    };
     Ok(response.into())
 }
 

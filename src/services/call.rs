@@ -16,6 +16,7 @@ use futures_util::FutureExt;
 use super::Services;
 use crate::auth::Tokens;
 use crate::diagnostics::{CallRecord, Stage};
+use crate::limits::{Demand, Identity};
 use crate::methods::Rule;
 use crate::metrics::{RequestKind, ServiceMetrics};
 
@@ -40,6 +41,8 @@ pub(crate) struct Call {
     /// Selects the revision in the header of a watch's `created` response. Clients differ in which
     /// revision they expect there.
     pub(crate) created_revision: CreatedRevision,
+    /// False for the member's own requests, and for the steps of a call that has passed its limits.
+    pub(crate) is_limited: bool,
 }
 
 impl Call {
@@ -54,6 +57,7 @@ impl Call {
             waits_only_with_leader: false,
             token: None,
             created_revision: CreatedRevision::default(),
+            is_limited: false,
         }
     }
 
@@ -107,6 +111,34 @@ impl Call {
         };
         self.record.set_user(&caller.username);
         Ok(caller)
+    }
+
+    /// The client as the rules of limits see it. Without authentication, its user is the name in its
+    /// certificate, as in reports.
+    pub(super) fn identity(&self, caller: Caller) -> Identity {
+        let user = match &self.services.common_name {
+            Some(name) if caller.username.is_empty() => Arc::clone(name),
+            _ => caller.username,
+        };
+        Identity { user, host: self.services.observer.host() }
+    }
+
+    /// Counts the call against the limits of its client.
+    ///
+    /// # Errors
+    /// `TooManyRequests` if a limit refuses the call, or as [`Self::caller`].
+    pub(super) async fn check_limits(&self, demand: Demand) -> Result<(), Error> {
+        let limits = &self.services.options.limits;
+        if !self.is_limited || !limits.has_rules() {
+            return Ok(());
+        }
+        let caller = self.caller().await?;
+        limits.admit(&self.identity(caller), demand)
+    }
+
+    /// The context for steps that no limit may refuse.
+    pub(super) fn unlimited(self) -> Self {
+        Self { is_limited: false, ..self }
     }
 
     /// Whether this member has not yet applied the login that created the client's token. A simple
@@ -169,13 +201,20 @@ impl Call {
     }
 
     /// Checks that there is room for a request that adds `cost_bytes` to the store. Checks the
-    /// memory limit for keys first, and then the space quota. A lack of memory raises no
-    /// alarm, because other members may have more memory.
+    /// client's limits first, then the memory limit for keys, and then the space quota. A lack of memory
+    /// raises no alarm, because other members may have more memory.
     ///
     /// # Errors
-    /// `KeysExceedMemory`, or as [`Self::check_quota`].
-    pub(super) async fn check_room_for_keys(&self, cost_bytes: u64) -> Result<(), Error> {
-        if cost_bytes > 0 && self.services.actors.member_full_of_keys().is_some() {
+    /// `KeysExceedMemory`, or as [`Self::check_limits`] and [`Self::check_quota`].
+    pub(super) async fn check_room_for_keys(
+        &self,
+        demand: Demand,
+        cost_bytes: u64,
+    ) -> Result<(), Error> {
+        self.check_limits(demand).await?;
+        // A rule must be able to stop the client that has filled the memory.
+        let needs_memory = cost_bytes > 0 && demand != Demand::Rules;
+        if needs_memory && self.services.actors.member_full_of_keys().is_some() {
             return Err(Error::KeysExceedMemory);
         }
         self.check_quota(cost_bytes).await

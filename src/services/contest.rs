@@ -29,6 +29,7 @@ use futures_util::TryStreamExt;
 use tokio::sync::mpsc;
 
 use super::{Call, ServiceError, Services, kv, lease, watch};
+use crate::limits::Demand;
 
 /// TTL in seconds of the lease that is granted if a lock or campaign request names no lease. The
 /// value is etcd's.
@@ -99,6 +100,9 @@ impl Entrant {
         lease: i64,
         value: Option<Bytes>,
     ) -> Result<(Self, Option<ResponseHeader>), ServiceError> {
+        let bytes = name.len() + value.as_ref().map_or(0, Bytes::len);
+        call.check_limits(Demand::Write { bytes: bytes as u64 }).await?;
+        let call = &call.clone().unlimited();
         let lease = lease_or_new(call, lease).await?;
         let range = keys_of(name);
         // Put the key in a separate task without the client's timeout, because the put is applied
@@ -401,7 +405,7 @@ impl Events {
         let start_revision = revision_of(header) + 1;
         let access = call.access().await?;
         let (stream, responses) =
-            call.services.actors.watch_as(call.record.client_name().into()).await?;
+            call.services.actors.watch_as(call.record.client_name().into(), None).await?;
         let create = |(key, range_end)| {
             let watch = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
             StreamRequest::Create(watch, access.clone(), Default::default())

@@ -13,6 +13,7 @@ use super::contest::{
     Entrant, Events, KeyRange, is_deletion, keys_of, leader as read_leader, lease_or_new,
 };
 use super::{Call, Responses, ServiceError, ServiceResult};
+use crate::limits::Demand;
 
 /// Responds when the client is elected.
 pub(crate) async fn campaign(
@@ -37,6 +38,7 @@ pub(crate) async fn proclaim(
 
 /// Gives up the leadership, so that the next candidate is elected.
 pub(crate) async fn resign(call: Call, request: ResignRequest) -> ServiceResult<ResignResponse> {
+    let call = call.unlimited();
     let entrant = entrant(&call, request.leader).await?;
     Ok(ResignResponse { header: entrant.resign(&call).await? }.into())
 }
@@ -62,7 +64,9 @@ pub(crate) async fn observe(
     call: Call,
     request: LeaderRequest,
 ) -> Result<Responses<LeaderResponse>, ServiceError> {
-    let observer = Observer { call, range: keys_of(&request.name), leader_events: None };
+    call.check_limits(Demand::Read).await?;
+    let observer =
+        Observer { call: call.unlimited(), range: keys_of(&request.name), leader_events: None };
     // The state becomes `None` after an error, which ends the stream.
     let responses = stream::unfold(Some(observer), |observer| async {
         let mut observer = observer?;

@@ -22,6 +22,7 @@ use super::read::ViewRead;
 use super::read_threads::Cost;
 use super::{Call, ServiceError, ServiceResult, Services, validate};
 use crate::diagnostics::CallRecord;
+use crate::limits::Demand;
 use crate::metrics::RequestKind;
 
 pub(crate) async fn range(call: Call, request: RangeRequest) -> ServiceResult<RangeResponse> {
@@ -30,6 +31,7 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> ServiceResult<Ra
         call.reject_learner()?;
     }
     validate::range(&request)?;
+    call.check_limits(Demand::of_range(&request)).await?;
     let (started, read_started) = call.begin_read(RequestKind::Range, request.serializable).await?;
     let result = read_range(&call, request, read_started).await;
     call.record_latency(RequestKind::Range, result.is_ok(), started);
@@ -100,9 +102,11 @@ fn read_view<W: WaitPolicy>(
 
 pub(crate) async fn put(call: Call, request: PutRequest) -> ServiceResult<PutResponse> {
     call.record.describe((&request).into());
-    call.check_room_for_keys(put_cost_bytes(&request)).await?;
+    let demand = Demand::of_put(&request);
+    call.check_room_for_keys(demand, put_cost_bytes(&request)).await?;
     validate::put(&request)?;
     let applied = call.propose(RequestKind::Put, Op::Put(request)).await?;
+    call.record.wrote(demand.written_bytes());
     let Outcome::Put(mut response) = applied.outcome else { return Err(unexpected_outcome()) };
     response.header = call.header(applied.revision, applied.term);
     call.complete(response, Response::ResponsePut, applied.deferred).await
@@ -125,13 +129,15 @@ pub(crate) async fn delete_range(
 
 pub(crate) async fn txn(call: Call, request: TxnRequest) -> ServiceResult<TxnResponse> {
     call.record.describe((&request).into());
-    call.check_room_for_keys(txn_cost_bytes(&request)).await?;
+    let demand = Demand::of_txn(&request);
+    call.check_room_for_keys(demand, txn_cost_bytes(&request)).await?;
     validate::txn(&request, call.services.options.max_txn_ops)?;
     let is_read_only = all_ops(&request, |op| matches!(op, Request::RequestRange(_)));
     if is_read_only {
         return read_only_txn(&call, request).await;
     }
     let applied = call.propose(RequestKind::Txn, Op::Txn(request)).await?;
+    call.record.wrote(demand.written_bytes());
     let Outcome::Txn(mut response) = applied.outcome else { return Err(unexpected_outcome()) };
     response.header = call.header(applied.revision, applied.term);
     call.complete(response, Response::ResponseTxn, applied.deferred).await

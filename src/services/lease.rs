@@ -18,12 +18,14 @@ use futures_util::{FutureExt, TryFutureExt};
 
 use super::kv::unexpected_outcome;
 use super::{Call, Requests, Responses, ServiceError, ServiceResult, validate};
+use crate::limits::Demand;
 use crate::metrics::RequestKind;
 
 pub(crate) async fn grant(
     call: Call,
     mut request: LeaseGrantRequest,
 ) -> ServiceResult<LeaseGrantResponse> {
+    call.check_limits(Demand::Write { bytes: 0 }).await?;
     call.check_quota(LEASE_COST_BYTES).await?;
     validate::lease_ttl(request.ttl)?;
     if request.id == 0 {
@@ -138,6 +140,7 @@ pub(crate) async fn time_to_live(
     call: Call,
     request: LeaseTimeToLiveRequest,
 ) -> ServiceResult<LeaseTimeToLiveResponse> {
+    call.check_limits(Demand::Read).await?;
     let access = call.access().await?;
     let header = call.current_header();
     let lease = call
@@ -168,6 +171,7 @@ pub(crate) async fn leases(
     call: Call,
     _request: LeaseLeasesRequest,
 ) -> ServiceResult<LeaseLeasesResponse> {
+    call.check_limits(Demand::Read).await?;
     let access = call.access().await?;
     let header = call.current_header();
     let ids = call.services.actors.lease_manager().leases(&access).await?;

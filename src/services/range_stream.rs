@@ -13,6 +13,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use super::read_threads::Cost;
 use super::{Call, Responses, ServiceError, pieces, validate};
+use crate::limits::Demand;
 
 /// Number of keys in the first response. For later responses, the number depends on the size of the
 /// previous response.
@@ -33,6 +34,7 @@ pub(crate) async fn range_stream(
 ) -> Result<Responses<Chunk>, ServiceError> {
     call.record.describe((&request).into());
     validate::range_stream(&request)?;
+    call.check_limits(Demand::of_range(&request)).await?;
     if !request.serializable {
         call.read_index().await?;
     }

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use castd_actors::actor_system::ActorSystem;
 use castd_actors::framework::ticks;
+use castd_actors::messages::audit_log::Origin;
 use castd_storage::{Error, MemberId};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -16,6 +17,7 @@ use super::lease_ids::LeaseIds;
 use super::read_threads::ReadThreads;
 use crate::auth::{Passwords, Tokens};
 use crate::diagnostics::{self, Diagnostics, Observer, Traces};
+use crate::limits::Limits;
 use crate::memory::{MemoryMonitor, Pools};
 use crate::metrics::{Metrics, V2Reads};
 
@@ -61,6 +63,10 @@ pub struct ServiceOptions {
     pub tokens: Arc<Tokens>,
     /// Hashes and verifies passwords.
     pub passwords: Arc<Passwords>,
+    /// The rules that limit clients.
+    pub limits: Arc<Limits>,
+    /// Whether proposals carry their client's address, for the audit log.
+    pub is_audited: bool,
 }
 
 impl ServiceOptions {
@@ -92,6 +98,8 @@ impl Default for ServiceOptions {
             accepts_certificates: false,
             tokens: Arc::new(Tokens::Simple),
             passwords: Arc::new(Passwords::new(BCRYPT_COST)),
+            limits: Arc::default(),
+            is_audited: false,
         }
     }
 }
@@ -194,11 +202,15 @@ impl Services {
         remote: Option<SocketAddr>,
         common_name: Option<String>,
     ) -> Self {
+        let mut actors = self.actors.for_connection();
+        if self.options.is_audited {
+            actors =
+                actors.with_origin(Origin { address: remote, certificate: common_name.clone() });
+        }
         let common_name =
             if self.options.accepts_certificates { common_name.map(Arc::from) } else { None };
         let large_responses = Arc::new(Semaphore::new(LARGE_RESPONSES_MAX));
         let observer = self.observer.for_connection(remote, common_name.as_ref());
-        let actors = self.actors.for_connection();
         Self { actors, observer, large_responses, common_name, ..self.clone() }
     }
 

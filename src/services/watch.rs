@@ -15,7 +15,7 @@ use castd_actors::messages::watch_hub::{
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
 use castd_storage::Error;
-use castd_storage::auth::Access;
+use castd_storage::auth::{Access, Caller};
 use castd_storage::mvcc::MessagePlan;
 use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt};
 use tokio::sync::{mpsc, oneshot};
@@ -23,6 +23,7 @@ use tokio::task::AbortHandle;
 
 use super::read_threads::Cost;
 use super::{Call, Requests, Responses, ServiceError, Services, pieces};
+use crate::limits::StreamWatchers;
 
 /// The memory of the frames in which a stream sends the events that it reads from the store.
 const DEFERRED_BYTES: usize = 48 << 10;
@@ -37,19 +38,23 @@ pub(crate) async fn watch(
     // the stream is authenticated again. A token is 'ahead' if this member has not yet applied the
     // login that created the token.
     let was_token_ahead = call.is_token_ahead();
-    match call.caller().await {
-        Ok(_) => {}
+    let caller = match call.caller().await {
+        Ok(caller) => caller,
         // The token is really invalid: either it was never ahead, or it is still ahead after this
         // member has caught up. As in etcd, the stream opens, and each watch request on it is
         // refused.
-        Err(Error::InvalidAuthToken) if !was_token_ahead || call.is_token_ahead() => {}
+        Err(Error::InvalidAuthToken) if !was_token_ahead || call.is_token_ahead() => {
+            Caller::default()
+        }
         // The token may be valid: this member cannot catch up with the login, or has skipped the
         // login's entry by installing a snapshot. Fail the whole stream, because clients retry a
         // failed stream, but do not retry a cancelled watch.
         Err(cause) => return Err(ServiceError::retry_login(cause)),
-    }
+    };
+    let limits = Arc::clone(&call.services.options.limits);
+    let limit = StreamWatchers::new(limits, call.identity(caller), call.record.user_watchers());
     let client = call.record.client_name().into();
-    let (handle, responses) = call.services.actors.watch_as(client).await?;
+    let (handle, responses) = call.services.actors.watch_as(client, Some(Box::new(limit))).await?;
     let handle = Arc::new(handle);
     let (error_sender, request_error) = oneshot::channel();
     let services = Arc::clone(&call.services);

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use castd_actors::actor_system::ActorSystem;
 use castd_actors::framework::{Published, Publisher};
+use castd_common::clients::ClientName;
 use castd_common::expiry::{expiry_notice, unix_now};
-use castd_common::holders::suspects;
 use castd_tls::TlsOptions;
 use parking_lot::Mutex;
 use prometheus::Registry;
@@ -153,12 +153,13 @@ impl Sampler {
             let Ok(rows) = holdings(&self.actors).await else { return };
             let mut most = MostHeld::default();
             for row in &rows {
-                // `suspects` passes on only the counts that could indicate a leak, and replaces the
-                // others with 0. For example, it ignores a watcher count that is summed over all
-                // connections of a host.
-                let [watchers, leases] = suspects(&row.client, row.watchers, row.leases);
-                most.watchers = most.watchers.max(watchers);
-                most.leases = most.leases.max(leases);
+                let client = ClientName::parse(&row.client);
+                if client.may_leak_watchers() {
+                    most.watchers = most.watchers.max(row.watchers);
+                }
+                if client.may_leak_leases() {
+                    most.leases = most.leases.max(row.leases);
+                }
             }
             self.most_held.set(Arc::new(most));
         }

@@ -176,7 +176,7 @@ pub fn assemble(opened: Opened, config: &ActorSystemConfig) -> Result<Assembled,
         v2,
         exit: exit.clone(),
     };
-    let core = ApplyCore::new(cluster.clone());
+    let core = ApplyCore::new(cluster.clone()).with_audit(config.audit_log.is_some());
     let apply_loop = ApplyLoop::new(member_id, core, edges, inboxes.apply_loop, inboxes.token_uses);
 
     let edges = MvccEdges {
@@ -188,6 +188,7 @@ pub fn assemble(opened: Opened, config: &ActorSystemConfig) -> Result<Assembled,
         exit: exit.clone(),
         damages: damages.clone(),
         budgets: budgets.clone(),
+        audit_log: config.audit_log.clone(),
     };
     let block_files = opened.checkpoints.block_files();
     store.set_block_files(block_files.clone());

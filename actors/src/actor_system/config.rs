@@ -14,6 +14,7 @@ use crate::cluster_monitor::MonitorSettings;
 use crate::compactor::CompactorSettings;
 use crate::framework::{Clock, KeptViews, Pool, Published, Runtime, UnsentBytes, request_timeout};
 use crate::lease_manager::{KeepAliveSettings, LeaseSettings};
+use crate::messages::audit_log::AuditEdge;
 use crate::messages::budgets::Budgets;
 use crate::mvcc::MvccSettings;
 use crate::peer_transport::PeerSettings;
@@ -147,6 +148,8 @@ pub struct ActorSystemConfig {
     pub unsent: UnsentBytes,
     /// The memory for the views that watchers and responses keep after a compaction.
     pub kept_views: KeptViews,
+    /// The writer of the audit log, if the member has one.
+    pub audit_log: Option<AuditEdge>,
     /// The registry for metrics.
     pub registry: Registry,
     /// The clock, and the handler of panics.
@@ -195,6 +198,7 @@ impl ActorSystemConfig {
             pending_writes: Pool::new(Budgets::PENDING_BYTES_MAX),
             unsent: UnsentBytes::new(u64::MAX),
             kept_views: KeptViews::default(),
+            audit_log: None,
             registry: Registry::new(),
             runtime: Runtime { clock: clock.clone(), ..Runtime::default() },
             basics,

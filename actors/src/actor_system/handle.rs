@@ -31,6 +31,7 @@ use super::proposal_check::ProposalCheck;
 use super::request_batcher::RequestBatcher;
 use crate::framework::{MailboxRegistry, MailboxStats, Published, SendError};
 use crate::messages::apply_loop::{ApplyMessage, SimpleTokens};
+use crate::messages::audit_log::Origin;
 use crate::messages::cluster_monitor::MonitorStatus;
 use crate::messages::compactor::{CompactorMessage, StoreHashes};
 use crate::messages::mvcc::MvccHandle;
@@ -39,7 +40,9 @@ use crate::messages::proposer::Proposer;
 use crate::messages::raft_node::RaftStatus;
 use crate::messages::reply::{CommitNotice, Withdrawal};
 use crate::messages::storage_monitor::DamageReporter;
-use crate::messages::watch_hub::{Chunk, LaggingWatchers, WatchHubHandle, WatchStreamHandle};
+use crate::messages::watch_hub::{
+    Chunk, LaggingWatchers, WatchHubHandle, WatchStreamHandle, WatcherLimit,
+};
 use crate::mvcc::StoreCounters;
 use crate::peer_transport::{PeerService, PeerSettings};
 
@@ -98,6 +101,11 @@ impl ActorSystem {
     /// The newest applied state.
     pub fn view(&self) -> Arc<View> {
         self.shared.published.view.get()
+    }
+
+    /// Subscribes to the applied state. A task that waits for it wakes after each batch of writes.
+    pub fn views(&self) -> watch::Receiver<Arc<View>> {
+        self.shared.published.view.subscribe()
     }
 
     /// Subscribes to the store of etcd's v2 API. The receiver gives the current store, and can wait
@@ -354,6 +362,12 @@ impl ActorSystem {
         Self { proposer, watch_hub, ..self.clone() }
     }
 
+    /// Returns a handle whose proposals the audit log attributes to `origin`.
+    #[must_use]
+    pub fn with_origin(self, origin: Origin) -> Self {
+        Self { proposer: self.proposer.with_origin(origin), ..self }
+    }
+
     /// Returns a handle for a single request, whose proposals the caller can cancel through
     /// `withdrawal`. A proposal can no longer be cancelled once a leader has received it.
     #[must_use]
@@ -403,7 +417,7 @@ impl ActorSystem {
     /// # Errors
     /// [`Error::Stopped`].
     pub async fn watch(&self) -> Result<(WatchStreamHandle, mpsc::Receiver<Box<Chunk>>), Error> {
-        self.watch_as(Arc::default()).await
+        self.watch_as(Arc::default(), None).await
     }
 
     /// Opens a watch stream like [`Self::watch`], and labels it with the name `client`.
@@ -414,8 +428,9 @@ impl ActorSystem {
     pub async fn watch_as(
         &self,
         client: Arc<str>,
+        limit: Option<Box<dyn WatcherLimit>>,
     ) -> Result<(WatchStreamHandle, mpsc::Receiver<Box<Chunk>>), Error> {
-        self.watch_hub.open(client).await
+        self.watch_hub.open(client, limit).await
     }
 
     /// Tells the synced watchers their progress, so that they can resume from there after a stop.

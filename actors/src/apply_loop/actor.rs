@@ -158,7 +158,7 @@ impl ApplyLoop {
         // Revoke the tokens that the log entries covered by the snapshot would have revoked.
         let revocations = skipped_revocations(&self.core.cluster(), snapshot_cluster);
         self.change_tokens(revocations);
-        self.core = ApplyCore::new(snapshot_cluster.clone());
+        self.core.install(snapshot_cluster.clone());
         self.publish_v2();
         self.send_members(context);
         self.exit_if_removed();

@@ -13,6 +13,7 @@ use castd_storage::mvcc::{OperationKind, OperationName, Outcome};
 use castd_storage::{Error, InjectedFault, LogIndex, MemberId, Term, is_injected};
 use raft::eraftpb::{ConfChange, Entry, EntryType};
 
+use super::describe::{Draft, of_membership_change};
 use super::tokens::TokenChange;
 use super::{auth, membership};
 use crate::messages::apply_loop::{Committed, CommittedEntry};
@@ -38,12 +39,25 @@ pub struct Plan {
 #[derive(Debug)]
 pub struct ApplyCore {
     cluster: Arc<ClusterState>,
+    /// Whether operations get a description for the audit log.
+    is_audited: bool,
 }
 
 impl ApplyCore {
     /// Creates the state machine from the cluster's state in a checkpoint or a snapshot.
     pub fn new(cluster: ClusterState) -> Self {
-        Self { cluster: Arc::new(cluster) }
+        Self { cluster: Arc::new(cluster), is_audited: false }
+    }
+
+    /// Sets whether operations get a description for the audit log.
+    #[must_use]
+    pub fn with_audit(self, is_audited: bool) -> Self {
+        Self { is_audited, ..self }
+    }
+
+    /// Replaces the cluster's state by that of a snapshot.
+    pub fn install(&mut self, cluster: ClusterState) {
+        self.cluster = Arc::new(cluster);
     }
 
     /// The cluster's state (members, alarms, version, users) after the last applied entry.
@@ -80,8 +94,8 @@ impl ApplyCore {
             let operation = self
                 .apply_entry(entry, &mut plan)
                 .map_err(|reason| format!("entry {index} cannot be read: {reason}"))?;
-            if let Some((name, kind, access)) = operation {
-                plan.batch.operations.push(Operation { name, kind, access, reply });
+            if let Some(operation) = operation {
+                plan.batch.operations.push(Operation { reply, ..operation });
             }
         }
         // Fault injection: swap two operations, to prove that the tests detect this bug.
@@ -96,25 +110,30 @@ impl ApplyCore {
         Ok(has_entries.then_some(plan))
     }
 
-    /// Applies an entry to the cluster's state. Returns the operation for Mvcc, as its name, its
-    /// content and the caller's permissions. Returns `None` for an empty entry.
-    fn apply_entry(
-        &mut self,
-        entry: Entry,
-        plan: &mut Plan,
-    ) -> Result<Option<(OperationName, OperationKind, Access)>, String> {
+    /// Applies an entry to the cluster's state. Returns the operation for Mvcc, without a reply
+    /// channel. Returns `None` for an empty entry.
+    fn apply_entry(&mut self, entry: Entry, plan: &mut Plan) -> Result<Option<Operation>, String> {
         if entry.data.is_empty() {
             // A new leader's first entry is empty.
             return Ok(None);
         }
+        let index = LogIndex::new(entry.index);
         if entry.entry_type() != EntryType::EntryNormal {
             let change = membership::apply_change(Arc::make_mut(&mut self.cluster), &entry)?;
             plan.members_changed |= change.outcome.is_ok();
             plan.conf_changes.push(change.conf_change);
             let kind = OperationKind::Decided(change.outcome.map(|()| Outcome::Done));
-            return Ok(Some((change.name, kind, Access::unrestricted())));
+            let description = (self.is_audited && change.outcome.is_ok())
+                .then(|| of_membership_change(index, change.member_id));
+            let access = Access::unrestricted();
+            return Ok(Some(Operation {
+                name: change.name,
+                kind,
+                access,
+                reply: None,
+                description,
+            }));
         }
-        let index = LogIndex::new(entry.index);
         let (header, mut op) = decode_request(entry.data).map_err(|error| error.to_string())?;
         // The rules depend on whether castd or etcd has proposed the entry.
         let rules = Rules::of(&header);
@@ -148,6 +167,11 @@ impl ApplyCore {
         if rules == Rules::Etcd {
             access = access.by_etcd_rules(&self.cluster);
         }
+        let draft = if self.is_audited {
+            Draft::new(&op, index, &caller, MemberId::new(header.proposer), &self.cluster)
+        } else {
+            None
+        };
         let kind = if auth::is_auth_operation(&op) {
             let outcome = auth::apply(
                 &mut self.cluster,
@@ -162,7 +186,8 @@ impl ApplyCore {
         } else {
             self.apply_operation(op)
         };
-        Ok(Some((name, kind, access)))
+        let description = draft.and_then(|draft| draft.finish(&kind, &self.cluster));
+        Ok(Some(Operation { name, kind, access, reply: None, description }))
     }
 
     /// Applies an operation on the cluster's state at once, and returns its outcome in

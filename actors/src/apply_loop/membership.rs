@@ -3,7 +3,7 @@
 use castd_storage::cluster::{ClusterState, MemberChange};
 use castd_storage::log_entry::{conf_change, decode_member_change};
 use castd_storage::mvcc::OperationName;
-use castd_storage::{Error, InjectedFault, LogIndex, is_injected};
+use castd_storage::{Error, InjectedFault, LogIndex, MemberId, is_injected};
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType};
 
 /// The result of a committed membership change, which was either applied or refused.
@@ -11,6 +11,8 @@ use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType};
 pub(super) struct AppliedChange {
     /// The operation's name, for metrics.
     pub name: OperationName,
+    /// The member that is changed.
+    pub member_id: MemberId,
     /// The change to pass to raft. If the change was refused or only updates peer URLs, its
     /// `node_id` is 0, which makes raft leave its configuration as it is.
     pub conf_change: ConfChange,
@@ -59,5 +61,5 @@ pub(super) fn apply_change(
     {
         conf_change.set_change_type(ConfChangeType::AddNode);
     }
-    Ok(AppliedChange { name, conf_change, outcome })
+    Ok(AppliedChange { name, member_id: change.member_id(), conf_change, outcome })
 }

@@ -18,6 +18,7 @@
 mod actor;
 mod auth;
 mod core;
+mod describe;
 mod membership;
 mod tokens;
 

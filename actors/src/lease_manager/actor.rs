@@ -73,8 +73,10 @@ impl LeaseManager {
         messages: Inbox<LeaseMessage>,
         metrics: LeaseMetrics,
     ) -> Self {
+        let core = LeaseCore::new(settings, leases, now_ms);
+        metrics.existing.set(core.len() as i64);
         Self {
-            core: LeaseCore::new(settings, leases, now_ms),
+            core,
             keep_alives: KeepAliveQueue::new(keep_alives),
             follower_batches: FollowerBatches::default(),
             applied_term: Term::ZERO,
@@ -374,6 +376,7 @@ impl LeaseManager {
                     }
                     self.core.apply_change(change, now_ms);
                 }
+                self.metrics.existing.set(self.core.len() as i64);
             }
             LeaseMessage::TermApplied(term) => {
                 self.applied_term = term;
@@ -382,6 +385,7 @@ impl LeaseManager {
             LeaseMessage::Reset(leases) => {
                 self.holders = Holders::default();
                 self.core.reset(leases, now_ms);
+                self.metrics.existing.set(self.core.len() as i64);
             }
             LeaseMessage::GrantedTo { id, client } => {
                 if self.core.contains(id) {

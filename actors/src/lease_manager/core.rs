@@ -291,7 +291,6 @@ impl LeaseCore {
     }
 
     /// Number of leases.
-    #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.leases.len()
     }

@@ -1,7 +1,7 @@
-//! LeaseManager's metrics. They have the same names as in etcd.
+//! LeaseManager's metrics. Those that etcd has too have its names.
 
 use castd_storage::mvcc::LeaseChange;
-use prometheus::{Histogram, HistogramOpts, IntCounter, Registry, exponential_buckets};
+use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge, Registry, exponential_buckets};
 
 /// LeaseManager's metrics.
 #[derive(Clone, Debug)]
@@ -10,6 +10,7 @@ pub struct LeaseMetrics {
     revoked: IntCounter,
     pub(super) renewed: IntCounter,
     pub(super) expired: IntCounter,
+    pub(super) existing: IntGauge,
     ttl_seconds: Histogram,
 }
 
@@ -32,7 +33,10 @@ impl LeaseMetrics {
         let ttl_buckets = exponential_buckets(1.0, 2.0, 24)?;
         let ttl_seconds = Histogram::with_opts(ttl_options.buckets(ttl_buckets))?;
         registry.register(Box::new(ttl_seconds.clone()))?;
+        let existing = IntGauge::new("castd_leases", "Leases in the cluster.")?;
+        registry.register(Box::new(existing.clone()))?;
         Ok(Self {
+            existing,
             granted: counter("etcd_debugging_lease_granted_total", "Leases granted.")?,
             revoked: counter("etcd_debugging_lease_revoked_total", "Leases revoked.")?,
             renewed: counter("etcd_debugging_lease_renewed_total", "Lease renewals.")?,

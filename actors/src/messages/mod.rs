@@ -7,9 +7,10 @@
 //! An event is a message. A value of which only the newest version matters is
 //! [published](crate::framework::Published) instead.
 //!
-//! [`proposer`], [`reply`], [`budgets`] and [`exit`] belong to no single actor.
+//! [`proposer`], [`reply`], [`budgets`], [`audit_log`] and [`exit`] belong to no single actor.
 
 pub mod apply_loop;
+pub mod audit_log;
 pub mod budgets;
 pub mod checkpointer;
 pub mod cluster_monitor;

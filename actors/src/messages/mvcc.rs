@@ -23,6 +23,7 @@ use castd_storage::{Error, LogIndex, Term};
 use tokio::sync::Semaphore;
 
 use super::apply_loop::Install;
+use super::audit_log::Description;
 use super::reply::{QueryReply, Reply};
 use crate::framework::ThreadMailbox;
 
@@ -109,6 +110,8 @@ pub struct Operation {
     pub access: Access,
     /// Receives the outcome.
     pub reply: Option<Reply>,
+    /// For the audit log, if the member has one and the operation may change something.
+    pub description: Option<Box<Description>>,
 }
 
 /// Sends queries to Mvcc. Cheap to clone.

@@ -15,6 +15,7 @@ use castd_storage::{Error, MemberId, Term};
 use prost::Message;
 use tokio::sync::oneshot;
 
+use super::audit_log::Origin;
 use super::raft_node::{Propose, ProposeMembers, RaftMessage, ReadReply};
 use super::reply::{CommitNotice, Reply, ReplySender, Withdrawal};
 use crate::framework::{Mailbox, Permit, Pool, Share};
@@ -42,6 +43,8 @@ pub struct Proposer {
     /// Lets a client request withdraw its proposals before they reach a leader. `None` if this
     /// proposer is not tied to such a request.
     withdrawal: Option<Withdrawal>,
+    /// The client's connection, if the member has an audit log.
+    origin: Option<Arc<Origin>>,
 }
 
 impl Proposer {
@@ -64,6 +67,7 @@ impl Proposer {
             reply_sender: None,
             batched_reads: None,
             withdrawal: None,
+            origin: None,
         }
     }
 
@@ -80,6 +84,11 @@ impl Proposer {
     /// Returns a proposer whose proposals can be withdrawn through `withdrawal`.
     pub(crate) fn with_withdrawal(self, withdrawal: Withdrawal) -> Self {
         Self { withdrawal: Some(withdrawal), ..self }
+    }
+
+    /// Returns a proposer whose proposals the audit log attributes to `origin`.
+    pub(crate) fn with_origin(self, origin: Origin) -> Self {
+        Self { origin: Some(Arc::new(origin)), ..self }
     }
 
     /// Returns a proposer for one client connection, which may use only a [`Share`] of the memory.
@@ -184,7 +193,8 @@ impl Proposer {
         permit: Option<Permit>,
         build_message: impl FnOnce(Reply) -> RaftMessage,
     ) -> Result<Applied, Error> {
-        let (reply, outcome) = Reply::new(permit, self.reply_sender.clone());
+        let (mut reply, outcome) = Reply::new(permit, self.reply_sender.clone());
+        reply.origin.clone_from(&self.origin);
         self.raft.try_send(build_message(reply.with_withdrawal(self.withdrawal.clone())))?;
         outcome.await.unwrap_or(Err(Error::Stopped))
     }

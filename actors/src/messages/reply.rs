@@ -13,6 +13,7 @@ use castd_storage::Error;
 use castd_storage::mvcc::Applied;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
+use super::audit_log::Origin;
 use crate::framework::{Mailbox, Permit};
 
 /// The reply channel for an operation's outcome. It also holds the request's [`Permit`], so that
@@ -22,6 +23,7 @@ pub struct Reply {
     batcher: Option<ReplySender>,
     committed: Option<CommitNotice>,
     withdrawal: Option<Withdrawal>,
+    pub(crate) origin: Option<Arc<Origin>>,
     _permit: Option<Permit>,
 }
 
@@ -53,7 +55,17 @@ impl Reply {
         batcher: Option<ReplySender>,
     ) -> (Self, oneshot::Receiver<Result<Applied, Error>>) {
         let (sender, receiver) = oneshot::channel();
-        (Self { sender, batcher, committed: None, withdrawal: None, _permit: permit }, receiver)
+        (
+            Self {
+                sender,
+                batcher,
+                committed: None,
+                withdrawal: None,
+                origin: None,
+                _permit: permit,
+            },
+            receiver,
+        )
     }
 
     /// Sets the channel that is notified when the proposal is committed.

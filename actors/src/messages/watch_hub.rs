@@ -73,6 +73,8 @@ pub enum HubMessage {
         connection: u64,
         /// The thread that reads the channel.
         reader: Option<ReaderThread>,
+        /// Limits the stream's watchers.
+        limit: Option<Box<dyn WatcherLimit>>,
     },
     /// Asks for the watchers that are furthest behind.
     Lagging(oneshot::Sender<Vec<LaggingWatchers>>),
@@ -97,6 +99,15 @@ pub enum HubMessage {
         /// The stream.
         stream: StreamId,
     },
+}
+
+/// Counts the watchers of one stream against the limits of its client. Dropping it ends the count.
+pub trait WatcherLimit: std::fmt::Debug + Send {
+    /// Counts the watcher that `request` creates. Returns false if a limit refuses the watcher.
+    fn try_add(&mut self, request: &WatchCreateRequest) -> bool;
+
+    /// Reports that a watcher has ended.
+    fn remove(&mut self);
 }
 
 /// A request of a watch stream.
@@ -328,6 +339,7 @@ impl WatchHubHandle {
     pub async fn open(
         &self,
         client: Arc<str>,
+        limit: Option<Box<dyn WatcherLimit>>,
     ) -> Result<(WatchStreamHandle, Receiver<Box<Chunk>>), Error> {
         let stream = self.next_stream_id.fetch_add(1, Relaxed);
         let shard_index = (stream % self.shards.len() as u64) as usize;
@@ -335,7 +347,7 @@ impl WatchHubHandle {
         let (chunks, receiver) = channel(STREAM_CAPACITY_CHUNKS);
         let connection = self.connection;
         let reader = ReaderThread::current();
-        let open = HubMessage::Open { stream, chunks, client, connection, reader };
+        let open = HubMessage::Open { stream, chunks, client, connection, reader, limit };
         hub.send(open).await.map_err(|_| Error::Stopped)?;
         let permits = Arc::new(Semaphore::new(UNANSWERED_REQUESTS_MAX));
         Ok((WatchStreamHandle { stream, hub, permits }, receiver))

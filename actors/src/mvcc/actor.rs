@@ -19,12 +19,14 @@ use castd_storage::wal::Identity;
 use castd_storage::{Error, InjectedFault, LogIndex, Term, is_injected};
 use tokio::sync::oneshot;
 
+use super::audit::Auditor;
 use super::checkpoint_schedule::CheckpointSchedule;
 use super::defragmentation::Defragmentation;
 use super::saving::Saving;
 use super::{CheckpointPolicy, MvccMetrics};
 use crate::framework::{Actor, Context, Mailbox, Published, Publisher, ThreadInbox, ThreadMailbox};
 use crate::messages::apply_loop::Install;
+use crate::messages::audit_log::{AuditEdge, Change};
 use crate::messages::budgets::Budgets;
 use crate::messages::checkpointer::CheckpointMessage;
 use crate::messages::compactor::{CompactorMessage, HashRequest};
@@ -68,6 +70,8 @@ pub struct MvccEdges {
     pub damages: DamageReporter,
     /// Has the limit of unsaved values. At that limit, writes wait for the checkpoint.
     pub budgets: Published<Budgets>,
+    /// Receives the changes, if the member has an audit log.
+    pub audit_log: Option<AuditEdge>,
 }
 
 /// Settings of Mvcc.
@@ -136,6 +140,7 @@ pub struct Mvcc {
     settings: MvccSettings,
     metrics: MvccMetrics,
     saving: Saving,
+    auditor: Option<Auditor>,
     defragmentation: Defragmentation,
     /// Compactions with the `physical` flag, whose replies wait until the compacted records are
     /// freed.
@@ -169,6 +174,7 @@ impl Mvcc {
             identity,
             store,
             view,
+            auditor: edges.audit_log.clone().map(Auditor::new),
             edges,
             settings,
             defragmentation: Defragmentation::new(metrics.defrag.clone()),
@@ -338,6 +344,9 @@ impl Mvcc {
         // sees the client's own writes.
         debug_assert_eq!(self.view.get().applied_index(), index, "a reply precedes its view");
         replies.send();
+        if let Some(auditor) = &mut self.auditor {
+            auditor.end_batch();
+        }
 
         if let Some(cost_bytes) = over_quota_bytes {
             self.report_quota_exceeded(cost_bytes);
@@ -376,7 +385,7 @@ impl Mvcc {
         let mut over_quota_bytes = None;
         let mut reply_bytes_left = BATCH_REPLY_BYTES_MAX;
         let mut started = Instant::now();
-        for Operation { name, kind, access, reply } in operations {
+        for Operation { name, kind, access, mut reply, description } in operations {
             let is_physical =
                 matches!(&kind, OperationKind::Compaction(request) if request.physical);
             let (cost_bytes, summary) = cost_and_summary(&kind);
@@ -384,10 +393,21 @@ impl Mvcc {
             // the ranges that do not fit. It is not used if no caller waits for the reply.
             let allowed_bytes = REPLY_BYTES_MAX.min(reply_bytes_left);
             let mut allowance = Allowance::new(allowed_bytes);
+            // An operation is applied even if its client has stopped waiting.
+            let origin = reply.as_mut().and_then(|reply| reply.origin.take());
             let reply = reply.filter(Reply::is_awaited);
             let reply_allowance = if reply.is_some() { Some(&mut allowance) } else { None };
+            if description.is_some() {
+                self.store.collect_changed_keys();
+            }
             let mut outcome =
                 self.apply_operation(kind, &access, reply_allowance, &mut lease_changes)?;
+            if let Some((description, auditor)) = description.zip(self.auditor.as_mut()) {
+                let revision = self.store.revision();
+                let is_replayed = description.index <= self.settings.replay_end;
+                let change = Change { name, description, revision, origin, is_replayed };
+                auditor.add(change, self.store.take_changed_keys(), &outcome);
+            }
             let copied_bytes = allowed_bytes - allowance.left_bytes();
             reply_bytes_left -= copied_bytes;
             let deferred_ranges = allowance.into_deferred();
@@ -497,6 +517,9 @@ impl Mvcc {
         self.store.replace(store);
         let before = self.view.get().applied_index();
         debug_assert!(index >= before, "a snapshot at {index} replaces the state at {before}");
+        if let Some(auditor) = &mut self.auditor {
+            auditor.skip(before, index);
+        }
         // Tests can switch on a deliberate bug here: the new view keeps the old applied index.
         let keeps_old_index = is_injected(InjectedFault::SnapshotWithoutIndex);
         let applied_index = if keeps_old_index { before } else { index };

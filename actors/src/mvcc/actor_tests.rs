@@ -183,6 +183,7 @@ impl TestActor {
             checkpointer: link,
             exit: ExitSender::new().0,
             damages: DamageReporter::unconnected(),
+            audit_log: None,
             budgets: Published::new(Budgets { unsaved_bytes: u64::MAX, ..Budgets::default() }),
         };
         let metrics = MvccMetrics::new(&registry).unwrap();
@@ -194,7 +195,8 @@ impl TestActor {
     pub(super) fn apply(&self, index: u64, kinds: Vec<OperationKind>) {
         let name = OperationName::Put;
         let access = Access::unrestricted();
-        let operation = |kind| Operation { name, kind, access: access.clone(), reply: None };
+        let operation =
+            |kind| Operation { name, kind, access: access.clone(), reply: None, description: None };
         let operations = kinds.into_iter().map(operation).collect();
         let cluster = Arc::new(ClusterState::default());
         let batch = ApplyBatch {

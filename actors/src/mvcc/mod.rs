@@ -9,7 +9,8 @@
 //!
 //! **Sends** events to WatchHub, lease changes to LeaseManager, and replies to the callers that
 //! proposed the operations. It tells Compactor when a write exceeds the quota, and when a
-//! compaction needs to be hashed. It reports damaged values to StorageMonitor.
+//! compaction needs to be hashed. It reports damaged values to StorageMonitor, and changes to the
+//! writer of the audit log.
 //!
 //! **Never** lets the clock change the effect of an operation, and never makes a failure of the disk
 //! an operation's result: members would then differ, so Mvcc stops instead.
@@ -18,6 +19,7 @@
 //! [`View`]: castd_storage::mvcc::View
 
 mod actor;
+mod audit;
 mod backpressure;
 mod checkpoint_schedule;
 mod defragmentation;

@@ -378,14 +378,14 @@ impl WatchHub {
         match message {
             HubMessage::Events(batch) => self.core.handle_events(&batch),
             HubMessage::Replaced(view) => self.core.install_snapshot(view),
-            HubMessage::Open { stream, chunks, client, connection, reader } => {
+            HubMessage::Open { stream, chunks, client, connection, reader, limit } => {
                 let mut channel =
                     StreamChannel { chunks, client, reader: None, permits: Vec::new() };
                 if let Some(thread) = reader {
                     channel.reader = Some(self.streams.pace.register(thread));
                 }
                 self.streams.channels.insert(stream, channel);
-                self.core.open(connection, stream);
+                self.core.open(connection, stream, limit);
             }
             HubMessage::Requests { stream, requests, permit } => {
                 let Some(channel) = self.streams.channels.get_mut(&stream) else { return };

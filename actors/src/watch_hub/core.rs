@@ -23,7 +23,7 @@ use super::stream::{RequiredRoom, Stream, WatcherGroup};
 use super::views::Views;
 use super::watched_range::WatchedRanges;
 use crate::framework::{KeptViews, UnsentBytes};
-use crate::messages::watch_hub::{Chunk, EventBatch, StreamId};
+use crate::messages::watch_hub::{Chunk, EventBatch, StreamId, WatcherLimit};
 
 /// Each request of a batch may examine [`HubSettings::look_ahead_records`] / n records, where n is
 /// the number of requests. n is capped at this constant, so that each request can examine enough
@@ -251,8 +251,13 @@ impl HubCore {
     }
 
     /// Adds a stream.
-    pub fn open(&mut self, connection: u64, stream: StreamId) {
-        let stream_slot = self.streams.insert_with(|_| Stream::new(stream, connection));
+    pub fn open(
+        &mut self,
+        connection: u64,
+        stream: StreamId,
+        limit: Option<Box<dyn WatcherLimit>>,
+    ) {
+        let stream_slot = self.streams.insert_with(|_| Stream::new(stream, connection, limit));
         self.stream_slots.insert(stream, stream_slot);
         self.metrics.add_streams(1);
     }

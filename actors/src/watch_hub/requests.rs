@@ -114,13 +114,13 @@ impl HubCore {
             return refused("mvcc: watcher range is empty");
         }
         let stream = &mut self.streams[stream_slot];
-        let id = match request.watch_id {
-            0 => stream.allocate_id(),
-            id if stream.watchers.contains_key(&id) => {
-                return refused("mvcc: duplicate watch ID provided on the WatchStream");
-            }
-            id => id,
-        };
+        if request.watch_id != 0 && stream.watchers.contains_key(&request.watch_id) {
+            return refused("mvcc: duplicate watch ID provided on the WatchStream");
+        }
+        if stream.limit.as_mut().is_some_and(|limit| !limit.try_add(request)) {
+            return refused(&Error::TooManyRequests.to_string());
+        }
+        let id = if request.watch_id == 0 { stream.allocate_id() } else { request.watch_id };
         stream.compacted_watchers.remove(&id);
         if request.progress_notify || self.settings.informs_all {
             stream.notified_watchers.insert(id);
@@ -223,8 +223,7 @@ impl HubCore {
             // has revision 0, like the header of the response that reported the compaction.
             return Some(WatchResponse { header: Some(self.header(0)), ..canceled });
         }
-        let position = stream.watchers.remove(&id)?;
-        stream.notified_watchers.remove(&id);
+        let position = stream.remove_watcher(id)?;
         let sent_revision = self.sent_revision(stream_slot, position);
         let header = Some(self.header(sent_revision));
         self.remove_watcher(stream_slot, position);

@@ -424,9 +424,8 @@ impl HubCore {
                 compact_revision: self.compact_revision,
                 ..WatchResponse::default()
             });
-            stream.watchers.remove(&id);
+            stream.remove_watcher(id);
             stream.compacted_watchers.insert(id);
-            stream.notified_watchers.remove(&id);
             self.metrics.remove_slow(1, group.next_revision);
             self.metrics.add_watchers(-1);
         }

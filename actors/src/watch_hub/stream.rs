@@ -10,7 +10,7 @@ use super::notify::Round;
 use super::options::WatchOptions;
 use super::run_queue::QueueKind;
 use super::store_read::StoreEvents;
-use crate::messages::watch_hub::StreamId;
+use crate::messages::watch_hub::{StreamId, WatcherLimit};
 
 /// How much free space a stream's channel must have before the next chunk (a batch of responses) is
 /// sent.
@@ -154,6 +154,7 @@ impl ProgressRequests {
 pub(super) struct Stream {
     pub(super) id: StreamId,
     pub(super) connection: u64,
+    pub(super) limit: Option<Box<dyn WatcherLimit>>,
     pub(super) watchers: HashMap<i64, WatcherPosition>,
     /// Ids of the watchers that were canceled by a compaction. A cancel request for such an id
     /// still gets a response.
@@ -197,10 +198,21 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    pub(super) fn new(id: StreamId, connection: u64) -> Self {
+    /// Forgets a watcher, and returns where its group has it. Returns `None` if the id is unknown.
+    pub(super) fn remove_watcher(&mut self, id: i64) -> Option<WatcherPosition> {
+        let position = self.watchers.remove(&id)?;
+        self.notified_watchers.remove(&id);
+        if let Some(limit) = &mut self.limit {
+            limit.remove();
+        }
+        Some(position)
+    }
+
+    pub(super) fn new(id: StreamId, connection: u64, limit: Option<Box<dyn WatcherLimit>>) -> Self {
         Self {
             id,
             connection,
+            limit,
             watchers: HashMap::new(),
             compacted_watchers: BTreeSet::new(),
             main_groups: HashMap::new(),

@@ -575,7 +575,7 @@ impl World {
                 let before = self.streams[stream];
                 let new = before + self.streams.len() as StreamId;
                 self.hub.close(before);
-                self.hub.open(new % 2, new);
+                self.hub.open(new % 2, new, None);
                 watches.retain(|(of, _), _| *of != before);
                 self.streams[stream] = new;
             }
@@ -648,7 +648,7 @@ proptest! {
         let mut watches: BTreeMap<(StreamId, i64), ActiveWatch> = BTreeMap::new();
         world.streams = (1..4).collect();
         for stream in 1..4 {
-            world.hub.open(0, stream);
+            world.hub.open(0, stream, None);
         }
         for step in steps {
             world.step(step, &mut watches);
@@ -690,7 +690,7 @@ proptest! {
 #[test]
 fn blocked_stream_lags_and_catches_up() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     let id = world.watch(1, &request("k", "", 0)).watch_id;
     for _ in 0..5 {
         world.put("k");
@@ -708,7 +708,7 @@ fn blocked_stream_lags_and_catches_up() {
 #[test]
 fn created_response_has_the_revision_before_the_first_event() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     for key in ["k", "other", "other", "k", "other"] {
         world.put(key);
     }
@@ -737,7 +737,7 @@ fn created_response_has_the_revision_before_the_first_event() {
 #[test]
 fn revisions_are_merged_only_when_watcher_reads_history_or_lags() {
     let mut world = World::with(default_settings());
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     world.put_value("k", 20_000);
     world.save();
     // The previous value is only on disk, so the watcher with `prev_kv` must read from the store.
@@ -768,7 +768,7 @@ fn revisions_are_merged_only_when_watcher_reads_history_or_lags() {
 #[test]
 fn header_has_the_last_event_revision_until_the_watcher_is_synced() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     for _ in 0..20 {
         world.put("k");
     }
@@ -820,7 +820,7 @@ fn cached_read_is_shared_unless_store_was_compacted_since() {
 fn large_event_is_shared_between_streams() {
     let mut world = World::with(default_settings());
     for stream in 1..=3 {
-        world.hub.open(0, stream);
+        world.hub.open(0, stream, None);
         world.watch(stream, &request("k", "", 0));
         world.watch(stream, &request("a", "z", 0));
         world.room(stream, 10);
@@ -836,11 +836,11 @@ fn large_event_is_shared_between_streams() {
 #[test]
 fn stream_with_many_watchers_does_not_delay_others() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     for _ in 0..2000 {
         world.watch(1, &request("k", "", 0));
     }
-    world.hub.open(0, 2);
+    world.hub.open(0, 2, None);
     let other = world.watch(2, &request("k", "", 0)).watch_id;
     world.room(1, 1000);
     world.room(2, 1000);
@@ -869,7 +869,7 @@ fn unsynced_watchers_do_not_delay_synced_ones() {
     }
     world.publish();
     for stream in 1..=50 {
-        world.hub.open(0, stream);
+        world.hub.open(0, stream, None);
     }
     for stream in 1..50 {
         for n in 0..9 {
@@ -908,13 +908,13 @@ fn stream_in_a_reused_slot_ignores_old_run_queue_entries() {
     let create =
         StreamRequest::Create(request("k", "", 1), Access::unrestricted(), Default::default());
     for stream in 1..=3 {
-        world.hub.open(0, stream);
+        world.hub.open(0, stream, None);
         // This request puts the stream into both the synced and the unsynced run queue. The stream
         // is still in them when it is closed.
         world.ask(stream, create.clone());
         world.hub.close(stream);
     }
-    world.hub.open(0, 4);
+    world.hub.open(0, 4, None);
     world.ask(4, create);
     world.room(4, 2);
     world.hub.check();
@@ -928,7 +928,7 @@ fn stream_in_a_reused_slot_ignores_old_run_queue_entries() {
 #[test]
 fn watchers_with_the_same_start_read_the_store_once() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     world.room(1, 10_000);
     for _ in 0..100 {
         world.put("k");
@@ -954,7 +954,7 @@ fn watchers_with_the_same_start_read_the_store_once() {
 #[test]
 fn watcher_behind_compaction_is_canceled_with_the_compact_revision() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     for _ in 0..5 {
         world.put("k");
     }
@@ -975,13 +975,13 @@ fn watcher_behind_compaction_is_canceled_with_the_compact_revision() {
 #[test]
 fn watchers_continue_after_a_snapshot_unless_compacted() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     world.put("k");
     world.publish();
     assert_eq!(world.store.revision(), 2);
     let behind = world.watch(1, &request("k", "", 1)).watch_id;
     let newest = world.watch(1, &request("k", "", 0)).watch_id;
-    world.hub.open(0, 2);
+    world.hub.open(0, 2, None);
     let future = world.watch(2, &request("k", "", 20)).watch_id;
     let first = world.events(1, behind);
     for _ in 0..5 {
@@ -1014,7 +1014,7 @@ fn watchers_continue_after_a_snapshot_unless_compacted() {
 #[test]
 fn invalid_watch_requests_are_refused() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     assert_eq!(world.watch(1, &request("k", "", 0)).watch_id, 0);
     let own = WatchCreateRequest { watch_id: 7, ..request("k", "", 0) };
     assert_eq!(world.watch(1, &own).watch_id, 7);
@@ -1033,7 +1033,7 @@ fn invalid_watch_requests_are_refused() {
 #[test]
 fn requests_are_answered_when_their_responses_are_sent() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     let create =
         StreamRequest::Create(request("k", "", 0), Access::unrestricted(), Default::default());
     world.hub.handle_requests(
@@ -1055,7 +1055,7 @@ fn requests_are_answered_when_their_responses_are_sent() {
 #[test]
 fn idle_watchers_get_progress_notifications() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     world.room(1, 10);
     let notified = WatchCreateRequest { progress_notify: true, ..request("k", "", 0) };
     let id = world.watch(1, &notified).watch_id;
@@ -1081,7 +1081,7 @@ fn idle_watchers_get_progress_notifications() {
 #[test]
 fn fragments_are_sent_together() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     let request = WatchCreateRequest { fragment: true, ..request("k", "l", 0) };
     let id = world.watch(1, &request).watch_id;
     world.put_all((0..40).map(|n| format!("k{n:02}")), 400);
@@ -1100,7 +1100,7 @@ fn fragments_are_sent_together() {
 #[test]
 fn watcher_cancelled_between_two_chunks_is_removed() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     let ids: Vec<i64> = (1..=4).collect();
     let own = |id: i64| WatchCreateRequest { watch_id: id, ..request("k", "", 0) };
     for id in &ids {
@@ -1127,7 +1127,7 @@ fn watcher_cancelled_between_two_chunks_is_removed() {
 #[test]
 fn cancelled_watchers_cause_no_store_reads() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     for _ in 0..100 {
         world.put("k");
     }
@@ -1148,7 +1148,7 @@ fn cancelled_watchers_cause_no_store_reads() {
 #[test]
 fn events_read_for_a_cancelled_watcher_are_not_sent_to_the_next_one() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     world.put_value("a", 20_000);
     world.put_value("b", 20_000);
     world.save();
@@ -1172,7 +1172,7 @@ fn events_read_for_a_cancelled_watcher_are_not_sent_to_the_next_one() {
 #[test]
 fn response_size_includes_previous_values() {
     let mut world = World::with(default_settings());
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     let keys = || (0..30).map(|n| format!("k{n:02}"));
     for key in keys() {
         world.put_value(&key, 20_000);
@@ -1193,7 +1193,7 @@ fn response_size_includes_previous_values() {
 #[test]
 fn progress_is_sent_while_requests_keep_coming() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     world.watch(1, &request("k", "", 0));
     world.room(1, 100);
     // Each progress request arrives while the store is ahead of the hub, so the hub cannot answer
@@ -1211,7 +1211,7 @@ fn progress_is_sent_while_requests_keep_coming() {
 #[test]
 fn progress_waits_for_the_newest_event_of_its_stream() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     for _ in 0..30 {
         world.put("jobs");
     }
@@ -1232,7 +1232,7 @@ fn progress_waits_for_the_newest_event_of_its_stream() {
 #[test]
 fn large_batch_under_overlapping_ranges_is_not_logged_for_each() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     let ids: Vec<i64> =
         (0..50).map(|n| world.watch(1, &request("k", &format!("l{n}"), 0)).watch_id).collect();
     world.put_all((0..100).map(|n| format!("k{n}")), 1);

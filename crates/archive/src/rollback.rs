@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use castd_proto::LIMITS_KEY;
 use castd_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{
@@ -184,12 +185,14 @@ impl<'a> Plan<'a> {
         Self::with_steps(cluster, steps, target).await
     }
 
-    /// Skips the steps whose leases have ended. The values are in the file of `target`.
+    /// Skips the steps whose leases have ended. Leaves out the rules of `castctl limit`, which may be
+    /// holding back the client that did the damage. The values are in the file of `target`.
     pub(crate) async fn with_steps(
         cluster: &'a Cluster,
         mut steps: Vec<Step<'a>>,
         target: &'a State,
     ) -> Result<Self, Error> {
+        steps.retain(|step| step.key != LIMITS_KEY);
         let leases: BTreeSet<i64> = steps
             .iter()
             .filter(|step| step.is_planned())

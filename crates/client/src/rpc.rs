@@ -1,7 +1,7 @@
 //! The methods with one request, by the types of their requests.
 
 use bytes::Bytes;
-use castd_proto::castdpb::{ActivityRequest, ActivityResponse};
+use castd_proto::castdpb::{ActivityRequest, ActivityResponse, LimitsRequest, LimitsResponse};
 use castd_proto::etcdserverpb::*;
 use castd_proto::v3electionpb::*;
 use castd_proto::v3lockpb::*;
@@ -169,6 +169,7 @@ rpcs! {
     }
     "castdpb.Diagnostics" {
         "Activity" read ActivityRequest => ActivityResponse;
+        "Limits" read LimitsRequest => LimitsResponse;
     }
     "v3lockpb.Lock" {
         "Lock" write LockRequest => LockResponse {

@@ -8,18 +8,20 @@
 //! | [`metrics`] | a server's `/metrics`, also for `loadtest` |
 //! | [`restore`] | the revision at which a restored cluster starts |
 //! | [`go`] | Go's formats and error texts |
-//! | [`expiry`], [`holders`] | warnings that both a member and `castctl top` give |
+//! | [`expiry`], [`clients`] | warnings that both a member and `castctl top` give, and the names of clients |
+//! | [`limits`] | the rules that `castctl limit` writes, and members enforce |
 //! | [`fetch`], [`os`], [`signals`] | an HTTP client, calls of the operating system, signals for process 1 |
 
 // These macros panic if their output is closed or full.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 pub mod cli;
+pub mod clients;
 pub mod diagnose;
 pub mod expiry;
 pub mod fetch;
 pub mod go;
-pub mod holders;
+pub mod limits;
 pub mod logging;
 pub mod metrics;
 pub mod os;

@@ -9,6 +9,7 @@ use castd_common::cli::{ignored_arguments, parse_go_duration};
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
+use super::limit::Limit;
 use super::undo::Undo;
 
 /// A command line client for castd and etcd.
@@ -271,6 +272,11 @@ pub(super) enum Command {
     },
     /// Show the members, who causes their load, and what needs attention.
     Top(Top),
+    /// Limit the writes, reads and watchers of a user or a host. Only for castd.
+    Limit {
+        #[command(subcommand)]
+        command: Limit,
+    },
     #[command(flatten)]
     Undo(Undo),
     /// Print the version.

@@ -20,7 +20,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ),
     ("Health", &["top", "endpoint", "alarm", "check"]),
     ("Maintenance", &["member", "move-leader", "compaction", "defrag", "upgrade", "downgrade"]),
-    ("Access", &["auth", "user", "role"]),
+    ("Access", &["auth", "user", "role", "limit"]),
 ];
 
 /// The template of the help for these commands.

@@ -1,7 +1,7 @@
 //! `castctl`, the counterpart of `etcdctl`: a client for the command line.
 //!
 //! Commands, flags, variables, output and exit codes are those of etcdctl 3.7. Errors add what can be
-//! done about them. `top` and the commands in `undo` are castd's own.
+//! done about them. `top`, `limit` and the commands in `undo` are castd's own.
 
 #![forbid(unsafe_code)]
 // These macros panic if their output is closed or full.
@@ -18,6 +18,7 @@ mod https_proxy;
 mod json;
 mod keys;
 mod lease;
+mod limit;
 mod locks;
 mod maintenance;
 mod member;
@@ -172,6 +173,7 @@ async fn execute(cli: Cli, run_offline: RunOffline, prepare_archiver: fn()) -> R
         Command::Role { command } => users::role(global, command).await,
         Command::Check { command } => check::run(global, command).await,
         Command::Top(options) => top::run(global, &options).await,
+        Command::Limit { command } => limit::run(global, command).await,
         Command::Undo(command) => {
             if command.is_archiver() {
                 prepare_archiver();

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use castd_client::{ClientOptions, Error, prefix_end};
 use castd_common::cli::{Failure, Security};
 use castd_common::outln;
+use castd_proto::LIMITS_KEY;
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest,
@@ -95,6 +96,12 @@ impl Mirror {
         [&self.new_prefix, &key[self.prefix.len()..]].concat().into()
     }
 
+    /// Each cluster has its own rules of `castctl limit`.
+    fn skips(&self, key: &Bytes) -> bool {
+        key == LIMITS_KEY
+            || LIMITS_KEY.strip_prefix(&*self.new_prefix) == Some(&key[self.prefix.len()..])
+    }
+
     /// Copies all keys; returns their revision.
     async fn copy(&self) -> Result<i64, Failure> {
         let mut list = self.source.client.list(&self.prefix);
@@ -102,6 +109,9 @@ impl Mirror {
         let mut size_bytes = 0;
         while let Some(pair) = list.next().await {
             let pair = pair.map_err(failure)?;
+            if self.skips(&pair.key) {
+                continue;
+            }
             let put = self.put(&pair.key, pair.value);
             if size_bytes + put.encoded_len() > COPY_BYTES_MAX {
                 self.write(std::mem::take(&mut puts)).await?;
@@ -146,7 +156,7 @@ impl Mirror {
     }
 
     fn change(&self, event: &Event) -> Option<Request> {
-        let kv = event.kv.as_ref()?;
+        let kv = event.kv.as_ref().filter(|kv| !self.skips(&kv.key))?;
         Some(match event.r#type() {
             EventType::Put => self.put(&kv.key, kv.value.clone()),
             EventType::Delete => Request::RequestDeleteRange(DeleteRangeRequest {

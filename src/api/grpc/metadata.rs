@@ -109,6 +109,7 @@ pub(super) fn admit(
         waits_only_with_leader,
         token,
         created_revision,
+        is_limited: true,
     })
 }
 

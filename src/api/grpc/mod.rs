@@ -192,6 +192,7 @@ async fn serve_other(
         Method::Snapshot => server_stream(services, method, request, snapshot::snapshot).await,
         Method::Downgrade => unary(services, method, request, version::downgrade).await,
         Method::Activity => unary(services, method, request, activity::activity).await,
+        Method::Limits => unary(services, method, request, activity::limits).await,
     }
 }
 

@@ -153,7 +153,7 @@ mod tests {
     fn every_method_with_a_http_rule_has_a_path() {
         let missing = |method: &&Method| !PATHS.iter().any(|(_, known)| known == *method);
         let missing: Vec<&str> = Method::ALL.iter().filter(missing).map(|m| m.name()).collect();
-        assert_eq!(missing, ["RangeStream", "Check", "Watch", "Activity", "List"]);
+        assert_eq!(missing, ["RangeStream", "Check", "Watch", "Activity", "Limits", "List"]);
         assert_eq!(ROUTES.len(), PATHS.len());
     }
 

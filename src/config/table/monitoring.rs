@@ -1,6 +1,6 @@
 //! Settings of metrics, profiling, logging and tracing.
 
-use super::{FileKey, Flag, SINCE_3_4, SINCE_3_5, SINCE_3_6, Section};
+use super::{CASTD, FileKey, Flag, SINCE_3_4, SINCE_3_5, SINCE_3_6, Section};
 use crate::config::value::Kind;
 
 /// Defines a flag for distributed tracing that exists since etcd 3.6.
@@ -94,6 +94,22 @@ pub(super) const FLAGS: &[Flag] = &[
         SINCE_3_5,
         "The settings for --enable-log-rotation, as a JSON object with the keys maxsize (in\n    \
          MiB), maxage (in days), maxbackups, localtime and compress.",
+    ),
+    Flag::new(
+        Section::Logging,
+        "audit-log",
+        Kind::Text,
+        "",
+        CASTD,
+        "A file that gets one JSON line for each change, with its revision, user, address and keys.",
+    ),
+    Flag::new(
+        Section::Logging,
+        "audit-log-max-megabytes",
+        Kind::Uint,
+        "500",
+        CASTD,
+        "The total size of the audit log and its four older files, in MiB. At least 5.",
     ),
     Flag::new(
         Section::Logging,

@@ -12,6 +12,8 @@ const FLAGS: &[(u8, u8, &[&str])] = &[
         0,
         0,
         &[
+            "audit-log",
+            "audit-log-max-megabytes",
             "auto-defrag-threshold-megabytes",
             "cores",
             "memory-budget",

@@ -93,6 +93,7 @@ func TestDashboardHasDataAndEachAlertFiresForItsFault(t *testing.T) {
 	client := s.SingleClient(t)
 	stopLoad := repeat(t, 50*time.Millisecond, func(ctx context.Context) { _, _ = client.Put(ctx, "/app/state", "fine") })
 
+	c.Shell(t).Run(t, "castctl limit set --for-host 10.0.0.7 --writes 0")
 	var dashboard struct {
 		Panels []struct{ Targets []struct{ Expr string } }
 	}

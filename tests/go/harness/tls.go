@@ -92,6 +92,9 @@ func (s *Security) credentials() credentials.TransportCredentials {
 	return credentials.NewTLS(s.config)
 }
 
+// ClientConfig returns the TLS settings of a client; nil without TLS.
+func (s *Security) ClientConfig() *tls.Config { return s.config.Clone() }
+
 // HTTPClient returns a client for the servers' HTTP endpoints.
 func (s *Security) HTTPClient() *http.Client {
 	if s.config == nil {

@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use castd_launcher::ServerProcess;
 use castd_proto::etcdserverpb::alarm_request::AlarmAction;
+use castd_proto::etcdserverpb::kv_client::KvClient;
 use castd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use castd_proto::etcdserverpb::watch_client::WatchClient;
 use castd_proto::etcdserverpb::watch_request::RequestUnion;
 use castd_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, MemberPromoteRequest, WatchCreateRequest, WatchRequest,
+    AlarmRequest, AlarmType, MemberPromoteRequest, PutRequest, WatchCreateRequest, WatchRequest,
 };
 
 use super::{check_page, code, section};
@@ -34,7 +35,7 @@ const SECTIONS: [(&str, &str); 7] = [
 async fn page_is_current() {
     let cluster = TestCluster::new(3);
     let urls: Vec<&str> = cluster.members.iter().map(|member| &member.client_url[..]).collect();
-    let flags = ["--metrics=extensive", "--auto-tls"];
+    let flags = ["--metrics=extensive", "--auto-tls", "--audit-log=/dev/null"];
     let mut members = [0, 1].map(|n| cluster.start(n, &[0, 1], &flags));
     members.iter_mut().for_each(ServerProcess::wait_until_ready);
     cause_events(&cluster).await;
@@ -42,6 +43,7 @@ async fn page_is_current() {
     wait_for_family(urls[0], "castd_watch_lag_revisions").await;
     wait_for_family(urls[0], "castd_watch_lag_milliseconds").await;
     wait_for_family(urls[0], "etcd_network_server_stream_failures_total").await;
+    wait_for_family(urls[0], "castd_limit_refusals_total").await;
     // Either member may be the leader.
     let mut all = families(urls[1], "/metrics");
     all.extend(families(urls[0], "/metrics"));
@@ -76,6 +78,10 @@ async fn cause_events(cluster: &TestCluster) {
     get(&cluster.members[0].client_url, "/readyz");
     let id = cluster.member_id(0, 0).await;
     cluster.cluster_client(0).await.member_promote(MemberPromoteRequest { id }).await.unwrap_err();
+
+    let value = r#"{"rules": [{"user": "nobody", "writes": 0}]}"#.into();
+    let rules = PutRequest { key: "castd/limits".into(), value, ..Default::default() };
+    KvClient::new(cluster.channel(0).await).put(rules).await.unwrap();
 
     let action = AlarmAction::Activate.into();
     let alarm = AlarmType::Nospace.into();

@@ -5,7 +5,7 @@ use super::*;
 /// `N` watchers of `k` that are five large events behind, on one stream that has no room.
 fn lagging_watchers<const N: usize>() -> (World, [i64; N]) {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     let ids = std::array::from_fn(|_| world.watch(1, &request("k", "", 0)).watch_id);
     for _ in 0..5 {
         world.put_value("k", 20_000);
@@ -91,7 +91,7 @@ fn stream_ends_when_large_event_waits_over_a_minute_after_compaction() {
 #[test]
 fn chunks_are_small_while_the_budget_is_full() {
     let mut world = World::with(default_settings());
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     let synced = world.watch(1, &request("k", "", 0)).watch_id;
     for size in (0..300).map(|n| if n % 100 == 50 { 100_000 } else { 100 }) {
         world.put_value("k", size);
@@ -120,7 +120,7 @@ fn events_count_as_unsent_until_their_chunks_are_dropped() {
 #[test]
 fn compaction_informs_passed_watchers_at_most_every_ten_seconds() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     let requests =
         [notified("quiet", 0), notified("k", 0), notified("quiet", 9), request("quiet", "", 0)];
     let ids = requests.map(|request| world.watch(1, &request).watch_id);
@@ -140,7 +140,7 @@ fn compaction_informs_passed_watchers_at_most_every_ten_seconds() {
 #[test]
 fn watcher_that_was_behind_is_informed_after_its_events() {
     let mut world = World::with(HubSettings { informs_all: true, ..default_settings() });
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     let id = world.watch(1, &request("k", "", 0)).watch_id;
     for key in ["k", "k", "k", "other"] {
         world.put_value(key, 10_000);
@@ -161,7 +161,7 @@ fn watcher_that_was_behind_is_informed_after_its_events() {
 #[test]
 fn stop_waits_for_room_to_inform_synced_watchers() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     let ids = [notified("k", 0), notified("k", 9), request("k", "", 0)]
         .map(|it| world.watch(1, &it).watch_id);
     world.put("other");
@@ -177,7 +177,7 @@ fn stop_waits_for_room_to_inform_synced_watchers() {
 #[test]
 fn stop_repeats_no_revision_that_a_watcher_was_told() {
     let mut world = World::new();
-    world.hub.open(0, 1);
+    world.hub.open(0, 1, None);
     let ids = [notified("k", 0), notified("quiet", 0)].map(|it| world.watch(1, &it).watch_id);
     let stop = |world: &mut World| {
         world.drain(1);

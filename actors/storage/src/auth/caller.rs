@@ -38,4 +38,10 @@ impl Caller {
     pub fn internal() -> Self {
         Self::current(ROOT.into())
     }
+
+    /// Whether the caller of a log entry is [`Self::internal`]. The entry of a client has a real auth
+    /// revision.
+    pub fn is_internal(&self) -> bool {
+        self.revision == u64::MAX
+    }
 }

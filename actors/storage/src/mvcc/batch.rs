@@ -63,6 +63,7 @@ impl Store {
         if let Some(shared) = self.index.shared_key(&record.key) {
             record.key = shared.to_bytes();
         }
+        self.note_changed_key(&record);
         self.shortcuts.add(&record);
         self.batch.pending.push(record);
         self.batch.derived_bytes += derived_bytes;

@@ -15,15 +15,13 @@ use castd_proto::etcdserverpb::{
 use castd_proto::mvccpb::KeyValue;
 
 use super::allowance::Allowance;
+use super::changed_keys::ChangedKeys;
 use super::compaction::{Compaction, Room, ScrubProgress};
 use super::index::{Entry, Index};
 use super::leases::{LEASE_TTL_MAX_S, LeaseTable};
 use super::log::{DbSizes, RevisionLog};
 use super::operation::ApplyError;
 use super::reader::{ReadError, Reader};
-use crate::damage::Damage;
-use crate::pacer::Pacer;
-
 use super::record::Record;
 use super::shared_key::SharedKey;
 use super::shortcuts::Shortcuts;
@@ -31,6 +29,8 @@ use super::view::View;
 use crate::auth::Access;
 use crate::block_file::{BlockError, BlockFiles, MayWait};
 use crate::cluster::ClusterState;
+use crate::damage::Damage;
+use crate::pacer::Pacer;
 use crate::{Error, KeyRange, LogIndex, Revision, Term};
 
 /// The compact revision before the first compaction, as in etcd.
@@ -73,6 +73,8 @@ pub(super) struct Batch {
     /// The block files to which a batch that exceeds its memory limit writes its records. If
     /// `None`, the records stay in memory.
     pub(super) files: Option<Arc<BlockFiles>>,
+    /// The keys of the current operation, if the audit log wants them.
+    pub(super) changed_keys: Option<ChangedKeys>,
 }
 
 /// Counters of writes for the metrics. They include the writes inside transactions.

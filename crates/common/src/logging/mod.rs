@@ -41,7 +41,7 @@ pub use logger::plain_io_error;
 pub use logger::{LogError, Logger};
 pub use notice::Notice;
 pub use queue::dropped_lines;
-pub use rotation::LogRotation;
+pub use rotation::{LogRotation, RotatedFile};
 pub use settings::{Format, LogConfig, Output};
 pub use timestamp::format_time;
 

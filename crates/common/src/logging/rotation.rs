@@ -8,7 +8,7 @@ use serde_json::error::Category;
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
@@ -63,22 +63,24 @@ impl LogRotation {
 }
 
 /// The current log file.
-pub(super) struct RotatedFile {
+pub struct RotatedFile {
     path: PathBuf,
     file: File,
-    size_bytes: u64,
     backups: Backups,
     /// Wakes the thread that compresses and removes older files.
     cleaner: SyncSender<()>,
 }
 
 impl RotatedFile {
-    pub(super) fn open(path: &Path, rotation: LogRotation) -> io::Result<Self> {
+    /// Opens the file for appending, or creates it with mode 0600.
+    ///
+    /// # Errors
+    /// That of the file or its directory.
+    pub fn open(path: &Path, rotation: LogRotation) -> io::Result<Self> {
         if let Some(dir) = path.parent() {
             fs::create_dir_all(dir)?;
         }
         let file = open_log(path)?;
-        let size_bytes = file.metadata()?.len();
         let backups = Backups::of(path, rotation);
         let (cleaner, wakeups) = sync_channel(1);
         let cleaned = backups.clone();
@@ -89,21 +91,26 @@ impl RotatedFile {
                 }
             }
         })?;
-        let opened = Self { path: path.to_owned(), file, size_bytes, backups, cleaner };
+        let opened = Self { path: path.to_owned(), file, backups, cleaner };
         opened.wake_cleaner();
         Ok(opened)
     }
 
-    pub(super) fn write_line(&mut self, line: &[u8]) -> io::Result<()> {
-        let length = line.len() as u64;
-        let is_full = self.size_bytes + length > self.backups.rotation.max_size_bytes();
-        if is_full && self.size_bytes > 0 {
+    /// Appends whole lines. Begins a new file first if the current file is full or was removed.
+    ///
+    /// # Errors
+    /// That of the write. The file then has none of the lines.
+    pub fn write_line(&mut self, line: &[u8]) -> io::Result<()> {
+        let mut metadata = self.file.metadata()?;
+        let is_full = metadata.len() + line.len() as u64 > self.backups.rotation.max_size_bytes();
+        let is_removed = metadata.is_file() && metadata.nlink() == 0;
+        if is_full && metadata.len() > 0 || is_removed {
             // On failure, the current file grows beyond the limit instead of losing lines.
             let _ = self.rotate();
+            metadata = self.file.metadata()?;
         }
-        self.file.write_all(line)?;
-        self.size_bytes += length;
-        Ok(())
+        // A full disk may take a part of a line. Only a pipe cannot be truncated.
+        self.file.write_all(line).inspect_err(|_| _ = self.file.set_len(metadata.len()))
     }
 
     fn rotate(&mut self) -> io::Result<()> {
@@ -114,7 +121,6 @@ impl RotatedFile {
             renamed => renamed?,
         }
         self.file = open_log(&self.path)?;
-        self.size_bytes = 0;
         self.wake_cleaner();
         self.file.set_permissions(permissions)
     }

@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castd_common::holders::suspects;
-
 use castd_proto::Error;
 
+use super::client_findings::{heavy_client, large_holdings, limits};
 use super::report::{Direction, Member, Report};
 use super::sample::{FOR_VOTERS_ONLY, Unknown};
 use super::tables::{bytes, duration, percent, prefix};
@@ -22,16 +21,8 @@ const THROTTLED_SHARE: f64 = 0.1;
 
 const LAGGING_SECONDS: f64 = 1.0;
 
-/// A client with half of a member's traffic is named from one of these rates on.
-const HEAVY_BYTES_PER_SECOND: f64 = 2e6;
-const HEAVY_REQUESTS_PER_SECOND: f64 = 2000.0;
-
 /// A link is slow if a round trip takes a heartbeat interval, and at least this long.
 const SLOW_LINK_SECONDS_MIN: f64 = 0.05;
-
-/// A client is named if it holds this many.
-const HELD_WATCHERS: u64 = 2000;
-const HELD_LEASES: u64 = 1000;
 
 /// Slow requests are named for this long.
 const RECENT_SECONDS: f64 = 10.0;
@@ -45,16 +36,21 @@ pub(super) fn findings(report: &Report, disagreements: Vec<String>) -> Vec<Strin
     found.extend(one_way_links(report));
     found.extend(slow_links(report));
     for member in &report.members {
-        let lasting = member.reserves.findings().chain(large_holdings(member));
+        let lasting = member.reserves.findings();
         found.extend(lasting.map(|text| format!("{}: {text}", member.name)));
     }
+    found.extend(large_holdings(report));
     found.extend(disagreements);
-    let checks: [fn(&Member) -> Option<String>; 6] =
-        [unreachable, errors, slow_disk, heavy_client, lagging_watcher, slow_requests];
-    for check in checks {
-        let named = |member: &Member| Some(format!("{}: {}", member.name, check(member)?));
-        found.extend(report.members.iter().filter_map(named));
-    }
+    let of_members = |check: fn(&Member) -> Option<String>| {
+        report
+            .members
+            .iter()
+            .filter_map(move |member| Some(format!("{}: {}", member.name, check(member)?)))
+    };
+    found.extend([unreachable, errors, slow_disk].into_iter().flat_map(of_members));
+    found.extend(heavy_client(report));
+    found.extend(limits(report));
+    found.extend([lagging_watcher, slow_requests].into_iter().flat_map(of_members));
     found
 }
 
@@ -133,19 +129,6 @@ fn slow_links(report: &Report) -> Vec<String> {
     }
 }
 
-fn large_holdings(member: &Member) -> impl Iterator<Item = String> {
-    member.holdings.iter().flat_map(|row| {
-        let [watchers, leases] = suspects(&row.client, row.watchers, row.leases);
-        let kinds = [(watchers, HELD_WATCHERS, "watchers"), (leases, HELD_LEASES, "leases")];
-        kinds.into_iter().filter(|(held, least, _)| held >= least).map(|(held, _, kind)| {
-            format!(
-                "client {} holds {held} {kind}; if they keep growing, it leaks them",
-                row.client
-            )
-        })
-    })
-}
-
 fn one_way_links(report: &Report) -> BTreeSet<String> {
     let blocked = report.members.iter().flat_map(|member| &member.blocked_directions);
     let describe = |Direction { from, to }: &Direction| {
@@ -192,25 +175,6 @@ fn slow_disk(member: &Member) -> Option<String> {
     }
     let p99 = member.fsync_p99_seconds.filter(|p99| *p99 >= SLOW_FSYNC_SECONDS)?;
     Some(format!("slow disk: an fsync of the log takes up to {}", duration(p99)))
-}
-
-fn heavy_client(member: &Member) -> Option<String> {
-    let all_bytes: f64 = member.clients.iter().map(|client| client.bytes_per_second).sum();
-    let all_requests: f64 = member.clients.iter().map(|client| client.requests_per_second).sum();
-    let client = member.clients.iter().filter(|client| !client.name.is_empty()).find(|client| {
-        client.bytes_per_second >= HEAVY_BYTES_PER_SECOND.max(all_bytes / 2.0)
-            || client.requests_per_second >= HEAVY_REQUESTS_PER_SECOND.max(all_requests / 2.0)
-    })?;
-    Some(format!(
-        "client {} causes {}/s ({} of all) with {:.0} requests/s; the largest: {} {} ({})",
-        client.name,
-        bytes(client.bytes_per_second as u64),
-        percent(client.bytes_per_second / all_bytes.max(1.0)),
-        client.requests_per_second,
-        client.largest_method,
-        client.largest_prefix,
-        bytes(client.largest_bytes),
-    ))
 }
 
 fn lagging_watcher(member: &Member) -> Option<String> {

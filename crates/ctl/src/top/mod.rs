@@ -4,7 +4,8 @@
 //! A report is printed as JSON, or its [`tables`] as text or on a [`screen`].
 
 mod agreement;
-mod api_servers;
+mod client_findings;
+mod clients;
 mod findings;
 mod fit;
 mod report;

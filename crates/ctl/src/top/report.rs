@@ -9,7 +9,7 @@ use castd_proto::etcdserverpb::StatusResponse;
 use serde::Serialize;
 
 use super::agreement;
-use super::api_servers::merge_api_servers;
+use super::clients::{self, Client};
 use super::findings::findings;
 use super::reserves::Reserves;
 use super::sample::{OWN_METHODS, Sample, Samples};
@@ -25,6 +25,8 @@ pub(super) struct Report {
     /// What needs attention, with its cause.
     pub(super) findings: Vec<String>,
     pub(super) members: Vec<Member>,
+    /// The sums of the members' `clients` and `holdings`.
+    pub(super) clients: Vec<Client>,
     /// `None` if no member has reported it.
     pub(super) stored: Option<Vec<Stored>>,
     /// Why `stored` is missing.
@@ -75,6 +77,8 @@ pub(super) struct Member {
     #[serde(flatten)]
     pub(super) reserves: Reserves,
     pub(super) holdings: Vec<Holding>,
+    pub(super) refusals: Vec<Refusal>,
+    pub(super) has_unreadable_limits: bool,
     pub(super) mailboxes: Vec<Mailbox>,
     pub(super) clients: Vec<Traffic>,
     pub(super) prefixes: Vec<Traffic>,
@@ -119,6 +123,14 @@ pub(super) struct Holding {
     pub(super) client: String,
     pub(super) watchers: u64,
     pub(super) leases: u64,
+}
+
+/// The requests that one limit of a rule refuses.
+#[derive(Serialize)]
+pub(super) struct Refusal {
+    pub(super) rule: String,
+    pub(super) limit: String,
+    pub(super) per_second: f64,
 }
 
 #[derive(Serialize)]
@@ -171,10 +183,12 @@ impl Report {
         let mut report = Self {
             findings: Vec::new(),
             members: samples.now.iter().map(member).collect(),
+            clients: Vec::new(),
             stored_unknown: stored.as_ref().err().map(ToString::to_string),
             stored: stored.ok(),
         };
         report.members.sort_by(|a, b| a.name.cmp(&b.name));
+        report.clients = clients::sum(&report.members);
         Self { findings: findings(&report, agreement::findings(samples)), ..report }
     }
 }
@@ -245,6 +259,8 @@ impl Member {
         self.round_trip_seconds.retain(|_, seconds| *seconds > 0.0);
         self.heartbeat_seconds = change.now.get("castd_heartbeat_interval_seconds");
         self.differing_peers = gauge("castd_peers_diverged");
+        self.refusals = change.refusals();
+        self.has_unreadable_limits = gauge("castd_limits_unreadable") == Some(1);
         self.reserves = Reserves::new(change.now);
         self.quota_bytes = gauge("etcd_server_quota_backend_bytes");
         self.memory_bytes = gauge("process_resident_memory_bytes");
@@ -281,7 +297,7 @@ impl Member {
             largest_client: row.largest_client,
             largest_bytes: row.largest_bytes,
         };
-        self.clients = merge_api_servers(activity.clients).into_iter().map(traffic).collect();
+        self.clients = activity.clients.into_iter().map(traffic).collect();
         self.prefixes = activity.prefixes.into_iter().map(traffic).collect();
         let holding = convert!(Holding { client, watchers, leases });
         self.holdings = activity.holdings.into_iter().map(holding).collect();
@@ -337,6 +353,17 @@ impl<'a> Change<'a> {
             (taken, metrics.get("etcd_disk_wal_fsync_duration_seconds_count"))
         };
         is_waiting(before) && is_waiting(self.now) && progress(before) == progress(self.now)
+    }
+
+    fn refusals(&self) -> Vec<Refusal> {
+        let Some((before, seconds)) = self.before else { return Vec::new() };
+        let refusal = |(labels, count): (&Labels, f64)| Refusal {
+            rule: labels.get("rule").unwrap_or_default().to_owned(),
+            limit: labels.get("limit").unwrap_or_default().to_owned(),
+            per_second: count / seconds,
+        };
+        let growth = self.now.growth(before, "castd_limit_refusals_total");
+        growth.into_iter().filter(|(_, count)| *count > 0.0).map(refusal).collect()
     }
 
     fn mailboxes(&self) -> Vec<Mailbox> {

@@ -1,10 +1,13 @@
 //! The tables of each view, and their text for pipes and files.
 
+use std::cmp::Reverse;
 use std::fmt::Display;
 
 use super::super::args::TopView;
+use super::client_findings::ADVICE;
+use super::clients::Client;
 use super::fit::wrap;
-use super::report::{Mailbox, Member, Report, Traffic};
+use super::report::{Mailbox, Member, Report};
 use super::sample::Unknown;
 pub(super) use castd_common::cli::human_bytes as bytes;
 
@@ -99,9 +102,19 @@ pub(super) fn text(report: &Report, views: &[TopView], width: Option<usize>) -> 
         lists.into_iter().filter(|(_, items): &(_, Vec<String>)| !items.is_empty())
     {
         lines.push(format!("\n{title}:"));
-        lines.extend(items.iter().map(|item| wrap(&format!("  {}", printable(item)), width)));
+        lines.extend(items.iter().map(|item| list_item(&printable(item), width)));
     }
     lines.join("\n") + "\n"
+}
+
+/// A command gets a line of its own, which is not broken, so that it can be pasted.
+fn list_item(item: &str, width: Option<usize>) -> String {
+    match item.rsplit_once(ADVICE) {
+        Some((finding, command)) => {
+            format!("{}\n   {command}", wrap(&format!("  {finding}{ADVICE}"), width))
+        }
+        None => wrap(&format!("  {item}"), width),
+    }
 }
 
 fn members(report: &Report, titles: &'static str) -> Table {
@@ -152,37 +165,49 @@ fn all_rows<'a, T>(
     all
 }
 
-fn traffic_row(member: &Member, name: String, row: &Traffic, largest: String) -> Vec<String> {
-    let bytes_per_second = bytes(row.bytes_per_second as u64);
-    let requests = rate(row.requests_per_second);
-    let events = rate(row.events_per_second);
-    vec![member.name.clone(), name, requests, bytes_per_second, events, largest]
+fn client_cells(client: &Client) -> Vec<String> {
+    let name =
+        if client.name.is_empty() { "(others)".to_owned() } else { client.name_with_ports() };
+    vec![client.member_names(), name]
 }
 
 fn clients(report: &Report) -> Table {
-    let all = all_rows(report, |member| &member.clients, |row| row.bytes_per_second);
-    let rows = all.into_iter().map(|(member, row)| {
-        let name = if row.name.is_empty() { "(others)" } else { &row.name };
-        let largest = format!("{} {}", row.largest_method, row.largest_prefix);
-        traffic_row(member, name.to_owned(), row, largest)
+    let active = report.clients.iter().filter(|client| !client.largest_method.is_empty());
+    let rows = active.map(|client| {
+        let mut cells = client_cells(client);
+        cells.push(rate(client.requests_per_second));
+        cells.push(bytes(client.bytes_per_second as u64));
+        cells.push(rate(client.events_per_second));
+        cells.push(format!("{} {}", client.largest_method, client.largest_prefix));
+        cells
     });
-    Table::new("MEMBER,CLIENT,REQ/S,BYTES/S,EVENTS/S,LARGEST REQUEST", rows)
+    Table::new("MEMBERS,CLIENT,REQ/S,BYTES/S,EVENTS/S,LARGEST REQUEST", rows)
 }
 
 fn holdings(report: &Report) -> Table {
-    let all = all_rows(report, |member| &member.holdings, |row| (row.watchers + row.leases) as f64);
-    let rows = all.into_iter().map(|(member, row)| {
-        let name = if row.client.is_empty() { "(others)" } else { &row.client };
-        vec![member.name.clone(), name.to_owned(), row.watchers.to_string(), row.leases.to_string()]
+    let held = |client: &Client| client.watchers + client.leases;
+    let mut holders: Vec<&Client> =
+        report.clients.iter().filter(|client| held(client) > 0).collect();
+    holders.sort_by_key(|client| Reverse(held(client)));
+    let rows = holders.into_iter().map(|client| {
+        let mut cells = client_cells(client);
+        cells.extend([client.watchers.to_string(), client.leases.to_string()]);
+        cells
     });
-    Table::new("MEMBER,CLIENT,WATCHERS,LEASES", rows)
+    Table::new("MEMBERS,CLIENT,WATCHERS,LEASES", rows)
 }
 
 fn prefixes(report: &Report) -> Table {
     let all = all_rows(report, |member| &member.prefixes, |row| row.bytes_per_second);
     let rows = all.into_iter().map(|(member, row)| {
-        let largest = format!("{} {}", row.largest_method, row.largest_client);
-        traffic_row(member, prefix(&row.name), row, largest)
+        vec![
+            member.name.clone(),
+            prefix(&row.name),
+            rate(row.requests_per_second),
+            bytes(row.bytes_per_second as u64),
+            rate(row.events_per_second),
+            format!("{} {}", row.largest_method, row.largest_client),
+        ]
     });
     Table::new("MEMBER,PREFIX,REQ/S,BYTES/S,EVENTS/S,LARGEST REQUEST", rows)
 }
@@ -252,7 +277,7 @@ fn known(value: Option<impl Display>) -> String {
     value.map_or_else(|| "unknown".to_owned(), |value| value.to_string())
 }
 
-fn rate(per_second: f64) -> String {
+pub(super) fn rate(per_second: f64) -> String {
     let decimals = usize::from(per_second > 0.0 && per_second < 0.95);
     format!("{per_second:.decimals$}")
 }

@@ -1,0 +1,184 @@
+//! Writes the file of `--audit-log`: one JSON line for each change that this member applies.
+//!
+//! Owns: the file, and the thread that writes it. Receives: the changes of each batch, from Mvcc.
+//! Never: delays a write, ends the member, or sees a value. Lines that it cannot write are named by a
+//! later line.
+
+mod line;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+use std::{fs, io, thread};
+
+use castd_actors::framework::{Pool, Throttle};
+use castd_actors::messages::audit_log::{AuditEdge, AuditMessage, Change, Gap, GapCause, Gaps};
+use castd_common::logging::{LogRotation, RotatedFile, format_time};
+use castd_storage::LogIndex;
+use crossbeam_channel::{Receiver, bounded};
+use prometheus::{IntCounter, Registry};
+
+use crate::config::Config;
+
+/// The number of batches that may wait for the writer.
+const QUEUE_CAPACITY: usize = 4096;
+
+/// The writer collects lines for this long. Waking it for each put would cost a tenth of a lone put.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Collected lines are written once they have this size.
+const WRITE_BYTES: usize = 64 << 10;
+
+/// How long a stop waits for the file.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Failed writes are logged at most this often.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Why the audit log cannot start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum AuditLogError {
+    /// The file or its thread cannot be created.
+    #[error("cannot open --audit-log {}: {source}", path.display())]
+    Open {
+        /// The file.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+    /// The metric is already registered.
+    #[error("metrics: {0}")]
+    Metrics(#[from] prometheus::Error),
+}
+
+/// The running writer. Dropping this writes the last lines.
+pub(crate) struct AuditLog {
+    pub(crate) edge: AuditEdge,
+}
+
+impl AuditLog {
+    /// Opens the file, and starts its thread. All files together stay within `max_mib`.
+    pub(crate) fn start(
+        path: &Path,
+        max_mib: u64,
+        memory: Pool,
+        registry: &Registry,
+    ) -> Result<Self, AuditLogError> {
+        let dropped_lines = IntCounter::new(
+            "castd_audit_dropped_lines_total",
+            "Changes that have no line in --audit-log, because the file was too slow or has failed.",
+        )?;
+        registry.register(Box::new(dropped_lines.clone()))?;
+        let gaps = Gaps::new(dropped_lines);
+        let rotation = LogRotation {
+            max_size_mib: max_mib / Config::AUDIT_LOG_FILES,
+            max_backups: Config::AUDIT_LOG_FILES as usize - 1,
+            ..LogRotation::default()
+        };
+        let failed = |source| AuditLogError::Open { path: path.to_owned(), source };
+        // A rotation must not rename a link, such as /dev/stdout. A new file has no canonical path yet.
+        let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let mut writer = Writer {
+            file: RotatedFile::open(&target, rotation).map_err(failed)?,
+            gaps: gaps.clone(),
+            text: Vec::new(),
+            indexes: Vec::new(),
+            has_failed: false,
+            log: Throttle::new(LOG_INTERVAL),
+        };
+        let (messages, inbox) = bounded(QUEUE_CAPACITY);
+        let thread = thread::Builder::new().name("audit-log".to_owned());
+        let thread = thread.spawn(move || writer.run(&inbox)).map_err(failed)?;
+        Ok(Self { edge: AuditEdge { messages, writer: thread.thread().clone(), memory, gaps } })
+    }
+}
+
+impl Drop for AuditLog {
+    fn drop(&mut self) {
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        let (stopping, stopped) = bounded(0);
+        if self.edge.messages.send_deadline(AuditMessage::Stop(stopping), deadline).is_ok() {
+            self.edge.writer.unpark();
+            // The writer answers by dropping the sender.
+            let _ = stopped.recv_deadline(deadline);
+        }
+    }
+}
+
+struct Writer {
+    file: RotatedFile,
+    gaps: Gaps,
+    /// The collected lines, and the log index of each.
+    text: Vec<u8>,
+    indexes: Vec<LogIndex>,
+    has_failed: bool,
+    log: Throttle,
+}
+
+impl Writer {
+    fn run(&mut self, inbox: &Receiver<AuditMessage>) {
+        let mut first = None;
+        loop {
+            let mut has_received = false;
+            for message in first.take().into_iter().chain(inbox.try_iter()) {
+                has_received = true;
+                match message {
+                    AuditMessage::Changes { time, changes, memory: _memory } => {
+                        self.add(time, &changes)
+                    }
+                    AuditMessage::Stop(_stopping) => return self.write(),
+                }
+            }
+            self.write();
+            // A failed file is tried again, so that it names its gap even if the member stays idle.
+            if has_received || self.has_failed {
+                thread::park_timeout(PAUSE);
+            } else {
+                let Ok(message) = inbox.recv() else { return };
+                first = Some(message);
+            }
+        }
+    }
+
+    fn add(&mut self, time: SystemTime, changes: &[Change]) {
+        let time = format_time(time);
+        for change in changes {
+            line::append_change(&time, change, &mut self.text);
+            self.indexes.push(change.description.index);
+            if self.text.len() >= WRITE_BYTES {
+                self.write();
+            }
+        }
+    }
+
+    /// Writes the collected lines, and a line for each gap.
+    fn write(&mut self) {
+        let gaps = self.gaps.take();
+        for (cause, gap) in &gaps {
+            line::append_gap(&format_time(SystemTime::now()), *cause, *gap, &mut self.text);
+        }
+        if self.text.is_empty() {
+            return;
+        }
+        let written = self.file.write_line(&self.text);
+        self.has_failed = written.is_err();
+        if let Err(error) = written {
+            self.report_failure(&error, gaps);
+        }
+        self.text.clear();
+        self.indexes.clear();
+    }
+
+    fn report_failure(&mut self, error: &io::Error, unreported: BTreeMap<GapCause, Gap>) {
+        for (cause, gap) in unreported {
+            self.gaps.add(cause, gap);
+        }
+        for index in &self.indexes {
+            self.gaps.add_line(GapCause::WriteFailed, *index);
+        }
+        if self.log.pass(Instant::now()) {
+            tracing::warn!(%error, "cannot write the audit log; dropping its lines");
+        }
+    }
+}
