@@ -1,17 +1,70 @@
 //! The lines of the audit log. docs/SHARING.md describes their fields.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
-use std::net::SocketAddr;
+use std::num::NonZero;
+use std::ops::Not;
 
-use castd_actors::messages::audit_log::{Change, Gap, GapCause};
+use castd_actors::messages::audit_log::{Change, Description, Gap, GapCause};
 use castd_storage::MemberId;
 use castd_storage::mvcc::{ChangedKey, OperationName};
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 use serde_json::ser::Formatter;
 
+#[derive(Serialize)]
+struct ChangeLine<'a> {
+    ts: &'a str,
+    index: u64,
+    revision: i64,
+    operation: &'static str,
+    #[serde(skip_serializing_if = "Not::not")]
+    expired: bool,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    user: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    member: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    address: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    certificate: Option<&'a str>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    target: &'a BTreeMap<&'static str, String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    keys: Vec<Key<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    more_keys: Option<NonZero<u64>>,
+    #[serde(skip_serializing_if = "Not::not")]
+    replayed: bool,
+}
+
+#[derive(Serialize)]
+struct GapLine<'a> {
+    ts: &'a str,
+    missing: &'static str,
+    first_index: u64,
+    last_index: u64,
+}
+
 pub(super) fn append_change(time: &str, change: &Change, text: &mut Vec<u8>) {
-    append(&ChangeLine { time, change }, text);
+    let Description { index, user, proposer, is_expiry, targets, keys } = &*change.description;
+    let origin = change.origin.as_deref();
+    let line = ChangeLine {
+        ts: time,
+        index: index.get(),
+        revision: change.revision,
+        operation: OperationName::ALL[change.name as usize].1,
+        expired: *is_expiry,
+        user,
+        member: (*proposer != MemberId::NONE).then(|| proposer.to_string()),
+        address: origin.map(|origin| &*origin.address),
+        certificate: origin.and_then(|origin| origin.certificate.as_deref()),
+        target: targets,
+        keys: keys.first.iter().map(Key).collect(),
+        more_keys: NonZero::new(keys.more),
+        replayed: change.is_replayed,
+    };
+    append(&line, text);
 }
 
 pub(super) fn append_gap(time: &str, cause: GapCause, gap: Gap, text: &mut Vec<u8>) {
@@ -30,82 +83,6 @@ fn append(line: &impl Serialize, text: &mut Vec<u8>) {
     let mut json = serde_json::Serializer::with_formatter(&mut *text, Printable);
     line.serialize(&mut json).expect("a line has only strings and numbers");
     text.push(b'\n');
-}
-
-#[derive(Serialize)]
-struct GapLine<'a> {
-    ts: &'a str,
-    missing: &'static str,
-    first_index: u64,
-    last_index: u64,
-}
-
-struct ChangeLine<'a> {
-    time: &'a str,
-    change: &'a Change,
-}
-
-impl Serialize for ChangeLine<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Change { name, description, revision, origin, is_replayed } = self.change;
-        let mut line = serializer.serialize_map(None)?;
-        line.serialize_entry("ts", self.time)?;
-        line.serialize_entry("index", &description.index.get())?;
-        line.serialize_entry("revision", revision)?;
-        line.serialize_entry("operation", OperationName::ALL[*name as usize].1)?;
-        if description.is_expiry {
-            line.serialize_entry("expired", &true)?;
-        }
-        if !description.user.is_empty() {
-            line.serialize_entry("user", &*description.user)?;
-        }
-        if description.proposer != MemberId::NONE {
-            line.serialize_entry("member", &format_args!("{}", description.proposer))?;
-        }
-        if let Some(origin) = origin {
-            match origin.address {
-                Some(from) => {
-                    line.serialize_entry(
-                        "address",
-                        &SocketAddr::new(from.ip().to_canonical(), from.port()),
-                    )?;
-                }
-                None => line.serialize_entry("address", "unix")?,
-            }
-            if let Some(name) = &origin.certificate {
-                line.serialize_entry("certificate", name)?;
-            }
-        }
-        if !description.targets.is_empty() {
-            line.serialize_entry("target", &Targets(&description.targets))?;
-        }
-        if !description.keys.first.is_empty() {
-            line.serialize_entry("keys", &Keys(&description.keys.first))?;
-        }
-        if description.keys.more > 0 {
-            line.serialize_entry("more_keys", &description.keys.more)?;
-        }
-        if *is_replayed {
-            line.serialize_entry("replayed", &true)?;
-        }
-        line.end()
-    }
-}
-
-struct Targets<'a>(&'a [(&'static str, String)]);
-
-impl Serialize for Targets<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.0.iter().map(|(kind, name)| (kind, name)))
-    }
-}
-
-struct Keys<'a>(&'a [ChangedKey]);
-
-impl Serialize for Keys<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(self.0.iter().map(Key))
-    }
 }
 
 struct Key<'a>(&'a ChangedKey);

@@ -6,17 +6,16 @@
 
 mod line;
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io, thread};
 
-use castd_actors::framework::{Pool, Throttle};
-use castd_actors::messages::audit_log::{AuditEdge, AuditMessage, Change, Gap, GapCause, Gaps};
+use castd_actors::framework::Pool;
+use castd_actors::messages::audit_log::{AuditEdge, AuditMessage, Change, GapCause, Gaps};
 use castd_common::logging::{LogRotation, RotatedFile, format_time};
 use castd_storage::LogIndex;
 use crossbeam_channel::{Receiver, bounded};
-use prometheus::{IntCounter, Registry};
+use prometheus::IntCounter;
 
 use crate::config::Config;
 
@@ -32,26 +31,6 @@ const WRITE_BYTES: usize = 64 << 10;
 /// How long a stop waits for the file.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Failed writes are logged at most this often.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Why the audit log cannot start.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum AuditLogError {
-    /// The file or its thread cannot be created.
-    #[error("cannot open --audit-log {}: {source}", path.display())]
-    Open {
-        /// The file.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The metric is already registered.
-    #[error("metrics: {0}")]
-    Metrics(#[from] prometheus::Error),
-}
-
 /// The running writer. Dropping this writes the last lines.
 pub(crate) struct AuditLog {
     pub(crate) edge: AuditEdge,
@@ -63,33 +42,26 @@ impl AuditLog {
         path: &Path,
         max_mib: u64,
         memory: Pool,
-        registry: &Registry,
-    ) -> Result<Self, AuditLogError> {
-        let dropped_lines = IntCounter::new(
-            "castd_audit_dropped_lines_total",
-            "Changes that have no line in --audit-log, because the file was too slow or has failed.",
-        )?;
-        registry.register(Box::new(dropped_lines.clone()))?;
+        dropped_lines: IntCounter,
+    ) -> io::Result<Self> {
         let gaps = Gaps::new(dropped_lines);
         let rotation = LogRotation {
             max_size_mib: max_mib / Config::AUDIT_LOG_FILES,
             max_backups: Config::AUDIT_LOG_FILES as usize - 1,
             ..LogRotation::default()
         };
-        let failed = |source| AuditLogError::Open { path: path.to_owned(), source };
         // A rotation must not rename a link, such as /dev/stdout. A new file has no canonical path yet.
         let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let mut writer = Writer {
-            file: RotatedFile::open(&target, rotation).map_err(failed)?,
+            file: RotatedFile::open(&target, rotation)?,
             gaps: gaps.clone(),
             text: Vec::new(),
             indexes: Vec::new(),
             has_failed: false,
-            log: Throttle::new(LOG_INTERVAL),
         };
         let (messages, inbox) = bounded(QUEUE_CAPACITY);
         let thread = thread::Builder::new().name("audit-log".to_owned());
-        let thread = thread.spawn(move || writer.run(&inbox)).map_err(failed)?;
+        let thread = thread.spawn(move || writer.run(&inbox))?;
         Ok(Self { edge: AuditEdge { messages, writer: thread.thread().clone(), memory, gaps } })
     }
 }
@@ -113,7 +85,6 @@ struct Writer {
     text: Vec<u8>,
     indexes: Vec<LogIndex>,
     has_failed: bool,
-    log: Throttle,
 }
 
 impl Writer {
@@ -162,23 +133,19 @@ impl Writer {
             return;
         }
         let written = self.file.write_line(&self.text);
-        self.has_failed = written.is_err();
-        if let Err(error) = written {
-            self.report_failure(&error, gaps);
+        if let Err(error) = &written {
+            if !self.has_failed {
+                tracing::warn!(%error, "cannot write the audit log; dropping its lines");
+            }
+            for (cause, gap) in gaps {
+                self.gaps.add(cause, gap);
+            }
+            for index in &self.indexes {
+                self.gaps.add_line(GapCause::WriteFailed, *index);
+            }
         }
+        self.has_failed = written.is_err();
         self.text.clear();
         self.indexes.clear();
-    }
-
-    fn report_failure(&mut self, error: &io::Error, unreported: BTreeMap<GapCause, Gap>) {
-        for (cause, gap) in unreported {
-            self.gaps.add(cause, gap);
-        }
-        for index in &self.indexes {
-            self.gaps.add_line(GapCause::WriteFailed, *index);
-        }
-        if self.log.pass(Instant::now()) {
-            tracing::warn!(%error, "cannot write the audit log; dropping its lines");
-        }
     }
 }

@@ -3,27 +3,13 @@
 use std::sync::Arc;
 
 use castd_actors::actor_system::ActorSystem;
-use castd_common::clients::{ClientName, Source};
+use castd_common::clients::ClientName;
 use castd_proto::castdpb::Holding;
 use castd_storage::Error;
 
-use super::tally::{Counts, Group, Tally};
+use super::tally::{Counts, Tally};
 
 const ROWS_MAX: usize = 256;
-
-impl Group for ClientName {
-    fn parent(&self) -> Option<Self> {
-        Self::parent(self)
-    }
-
-    fn depth(&self) -> usize {
-        match self.source {
-            Source::Connection(_) => 3,
-            Source::Host(_) | Source::Unix => 2,
-            Source::Any => usize::from(self.user.is_some()),
-        }
-    }
-}
 
 #[derive(Debug, Default)]
 struct Held {

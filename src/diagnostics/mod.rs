@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castd_actors::mvcc::StoreCounters;
+use castd_common::clients::ClientName;
 use castd_proto::castdpb::ActivityResponse;
 use parking_lot::Mutex;
 
@@ -108,12 +109,12 @@ pub(crate) struct Observer {
 impl Observer {
     /// The client's host; `None` for a Unix socket.
     pub(crate) fn host(&self) -> Option<IpAddr> {
-        self.remote.map(|remote| remote.ip().to_canonical())
+        self.remote.map(|remote| remote.ip())
     }
 
     /// The client's address, for logs.
     pub(crate) fn remote_address(&self) -> String {
-        client::Client::new(self.remote, None).to_string()
+        ClientName::new(self.remote, None).to_string()
     }
 
     /// Creates the [`Observer`] for a new connection. The new observer shares the traffic counters

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use castd_actors::messages::reply::CommitNotice;
 use castd_actors::messages::watch_hub::Chunk;
+use castd_common::clients::ClientName;
 use castd_storage::prefix::KeyPrefix;
 use castd_storage::summary::Summary;
 use http::HeaderMap;
@@ -15,7 +16,7 @@ use tokio::sync::oneshot;
 use tonic::Code;
 
 use super::Observer;
-use super::client::{Client, user_name};
+use super::client::user_name;
 use super::slow::EndedCall;
 use super::timeline::{Stage, Timeline};
 use super::traces::CallSpan;
@@ -156,7 +157,7 @@ impl CallRecord {
     /// The name of the client in reports.
     pub(crate) fn client_name(&self) -> String {
         let user = self.progress.lock().as_ref().and_then(|progress| progress.user.clone());
-        Client::new(self.observer.remote, user).to_string()
+        ClientName::new(self.observer.remote, user).to_string()
     }
 
     /// Counts a message received from the client.
@@ -224,7 +225,7 @@ impl CallRecord {
         let request_key = progress.summary.as_ref().map(|summary| &summary.key);
         let key = request_key.filter(|key| !key.is_empty());
         let cause = Cause {
-            client: Client::new(self.observer.remote, progress.user.clone()),
+            client: ClientName::new(self.observer.remote, progress.user.clone()),
             method: self.method,
             prefix: prefix.or_else(|| key.map(|key| KeyPrefix::of(key))),
         };

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use castd_common::clients::ClientName;
 use castd_common::logging::{Json, format_time};
 use castd_proto::castdpb::SlowRequest;
 use castd_storage::summary::{Detail, Summary};
@@ -15,7 +16,6 @@ use tonic::Code;
 use tracing::Level;
 
 use super::Diagnostics;
-use super::client::Client;
 use super::timeline::{Stage, Timeline};
 use crate::methods::Method;
 use crate::metrics::code_name;
@@ -148,7 +148,7 @@ impl EndedCall<'_> {
     fn to_report(&self) -> SlowRequest {
         SlowRequest {
             seconds_ago: 0.0,
-            client: Client::new(self.remote, self.user.cloned()).to_string(),
+            client: ClientName::new(self.remote, self.user.cloned()).to_string(),
             method: self.method.name().to_owned(),
             request: self.summary.to_string(),
             seconds: self.took.as_secs_f64(),

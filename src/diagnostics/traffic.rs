@@ -4,10 +4,10 @@
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
+use castd_common::clients::ClientName;
 use castd_proto::castdpb::{self, ActivityResponse};
 use castd_storage::prefix::KeyPrefix;
 
-use super::client::Client;
 use super::tally::{Counts, Group, Tally};
 use crate::methods::Method;
 
@@ -30,7 +30,7 @@ pub(super) struct Amount {
 /// The client, method and key prefix that have caused an [`Amount`].
 #[derive(Clone, Debug)]
 pub(super) struct Cause {
-    pub(super) client: Client,
+    pub(super) client: ClientName,
     pub(super) method: Method,
     /// The key prefix; `None` for a request without keys.
     pub(super) prefix: Option<KeyPrefix>,
@@ -71,7 +71,7 @@ impl Counts for Usage {
 
 #[derive(Debug)]
 struct Tables {
-    clients: Tally<Client, Usage>,
+    clients: Tally<ClientName, Usage>,
     prefixes: Tally<KeyPrefix, Usage>,
 }
 
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     fn put_from(port: u16) -> Cause {
-        let client = Client::new(Some(([10, 0, 0, 1], port).into()), Some("app".into()));
+        let client = ClientName::new(Some(([10, 0, 0, 1], port).into()), Some("app".into()));
         Cause { client, method: Method::Put, prefix: Some(KeyPrefix::of(b"/a/b")) }
     }
 

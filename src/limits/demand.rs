@@ -4,6 +4,7 @@ use castd_common::limits::Measure;
 use castd_proto::LIMITS_KEY;
 use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use castd_storage::log_entry::has_put;
 
 /// What a call counts as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,12 +35,12 @@ impl Demand {
 
     /// A transaction is one call. Its branch is not known yet, so the more expensive branch counts.
     pub(crate) fn of_txn(request: &TxnRequest) -> Self {
-        let usage = Usage::of_txn(request);
-        if !usage.has_other_keys {
+        let compares_rules = request.compare.iter().all(|it| is_rules_key(&it.key, &it.range_end));
+        if compares_rules && operations(request).all(uses_rules) {
             Self::Rules
-        } else if usage.puts {
-            Self::Write { bytes: usage.bytes }
-        } else if usage.deletes {
+        } else if has_put(request) {
+            Self::Write { bytes: txn_bytes(request) }
+        } else if has_deletion(request) {
             Self::Deletion
         } else {
             Self::Read
@@ -69,54 +70,31 @@ fn bytes_of(request: &PutRequest) -> u64 {
     (request.key.len() + request.value.len()) as u64
 }
 
-/// What a transaction or a branch may do.
-#[derive(Default)]
-struct Usage {
-    has_other_keys: bool,
-    puts: bool,
-    deletes: bool,
-    bytes: u64,
+fn txn_bytes(txn: &TxnRequest) -> u64 {
+    let op_bytes = |op: &RequestOp| match &op.request {
+        Some(Request::RequestPut(put)) => bytes_of(put),
+        Some(Request::RequestTxn(nested)) => txn_bytes(nested),
+        _ => 0,
+    };
+    u64::max(txn.success.iter().map(op_bytes).sum(), txn.failure.iter().map(op_bytes).sum())
 }
 
-impl Usage {
-    fn of_txn(request: &TxnRequest) -> Self {
-        let success = Self::of_branch(&request.success);
-        let failure = Self::of_branch(&request.failure);
-        let compares_others =
-            request.compare.iter().any(|it| !is_rules_key(&it.key, &it.range_end));
-        Self {
-            has_other_keys: compares_others || success.has_other_keys || failure.has_other_keys,
-            puts: success.puts || failure.puts,
-            deletes: success.deletes || failure.deletes,
-            bytes: success.bytes.max(failure.bytes),
-        }
-    }
+fn operations(txn: &TxnRequest) -> impl Iterator<Item = &Request> {
+    txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref())
+}
 
-    fn of_branch(ops: &[RequestOp]) -> Self {
-        let mut usage = Self::default();
-        for request in ops.iter().filter_map(|op| op.request.as_ref()) {
-            match request {
-                Request::RequestRange(range) => {
-                    usage.has_other_keys |= !is_rules_key(&range.key, &range.range_end);
-                }
-                Request::RequestPut(put) => {
-                    usage.has_other_keys |= put.key != LIMITS_KEY;
-                    usage.puts = true;
-                    usage.bytes += bytes_of(put);
-                }
-                Request::RequestDeleteRange(delete) => {
-                    usage.has_other_keys |= !is_rules_key(&delete.key, &delete.range_end);
-                    usage.deletes = true;
-                }
-                Request::RequestTxn(nested) => {
-                    let nested = Self::of_txn(nested);
-                    usage.has_other_keys |= nested.has_other_keys;
-                    usage.puts |= nested.puts;
-                    usage.deletes |= nested.deletes;
-                    usage.bytes += nested.bytes;
-                }
-            }
-        }
-        usage
+fn uses_rules(operation: &Request) -> bool {
+    match operation {
+        Request::RequestRange(range) => is_rules_key(&range.key, &range.range_end),
+        Request::RequestPut(put) => put.key == LIMITS_KEY,
+        Request::RequestDeleteRange(delete) => is_rules_key(&delete.key, &delete.range_end),
+        Request::RequestTxn(_) => false,
     }
+}
+
+fn has_deletion(txn: &TxnRequest) -> bool {
+    operations(txn).any(|operation| match operation {
+        Request::RequestTxn(nested) => has_deletion(nested),
+        other => matches!(other, Request::RequestDeleteRange(_)),
+    })
 }

@@ -22,32 +22,20 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::time::Instant;
 
-use castd_actors::framework::Publisher;
 use castd_storage::Error;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 
 use table::Table;
 use watchers::OpenWatchers;
 
 /// The limits of a member. The default has no rules.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Limits {
     /// Spares calls the lock of `table` while there are no rules.
     has_rules: AtomicBool,
-    table: Publisher<Table>,
+    table: RwLock<Arc<Table>>,
     watchers: Mutex<OpenWatchers>,
     revision: AtomicI64,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            has_rules: AtomicBool::new(false),
-            table: Publisher::new(Table::default()),
-            watchers: Mutex::default(),
-            revision: AtomicI64::new(0),
-        }
-    }
 }
 
 impl Limits {
@@ -66,13 +54,13 @@ impl Limits {
     /// # Errors
     /// `TooManyRequests` if a rule refuses the call.
     pub(crate) fn admit(&self, client: &Identity, demand: Demand) -> Result<(), Error> {
-        self.table.get().admit(client, demand, Instant::now())
+        self.table.read().admit(client, demand, Instant::now())
     }
 
     fn install(&self, table: Table) {
         let table = Arc::new(table);
         self.watchers.lock().recount(Arc::clone(&table));
         self.has_rules.store(!table.rules.is_empty(), Relaxed);
-        self.table.set(table);
+        *self.table.write() = table;
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
 
 const SECOND_NS: u64 = 1_000_000_000;
 
@@ -10,23 +11,26 @@ const SECOND_NS: u64 = 1_000_000_000;
 #[derive(Debug)]
 pub(super) struct Rate {
     per_second: u64,
-    /// When the whole burst is available again.
+    started: Instant,
+    /// When the whole burst is available again, counted from `started`.
     refilled_ns: AtomicU64,
 }
 
 impl Rate {
     pub(super) fn new(per_second: u64) -> Self {
-        Self { per_second, refilled_ns: AtomicU64::new(0) }
+        Self { per_second, started: Instant::now(), refilled_ns: AtomicU64::new(0) }
     }
 
     /// Whether at least one unit is left. Any amount may then be taken, and later calls pay for the excess.
-    pub(super) fn has_room(&self, now_ns: u64) -> bool {
+    pub(super) fn has_room(&self, now: Instant) -> bool {
+        let now_ns = (now - self.started).as_nanos() as u64;
         let used_ns = self.refilled_ns.load(Relaxed).saturating_sub(now_ns);
         self.per_second > 0 && used_ns <= SECOND_NS - self.cost_ns(1)
     }
 
     /// Call this only after [`Self::has_room`].
-    pub(super) fn take(&self, amount: u64, now_ns: u64) {
+    pub(super) fn take(&self, amount: u64, now: Instant) {
+        let now_ns = (now - self.started).as_nanos() as u64;
         let cost_ns = self.cost_ns(amount);
         self.refilled_ns
             .update(Relaxed, Relaxed, |at_ns| at_ns.max(now_ns).saturating_add(cost_ns));

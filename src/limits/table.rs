@@ -90,25 +90,17 @@ pub(super) struct Policy {
     pub(super) exempt_users: BTreeSet<String>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Table {
     pub(super) rules: Vec<EnforcedRule>,
     exempt_users: BTreeSet<String>,
-    /// The rates count their time from here.
-    started: Instant,
-}
-
-impl Default for Table {
-    fn default() -> Self {
-        Self { rules: Vec::new(), exempt_users: BTreeSet::new(), started: Instant::now() }
-    }
 }
 
 impl Table {
     pub(super) fn new(policy: Policy, refusals: &IntCounterVec) -> Self {
         let Policy { rules, exempt_users } = policy;
         let rules = rules.into_iter().map(|rule| EnforcedRule::new(rule, refusals)).collect();
-        Self { rules, exempt_users, started: Instant::now() }
+        Self { rules, exempt_users }
     }
 
     /// The rules that hold for a client, with their positions.
@@ -127,12 +119,11 @@ impl Table {
         demand: Demand,
         now: Instant,
     ) -> Result<(), Error> {
-        let now_ns = (now - self.started).as_nanos() as u64;
         let mut passed: SmallVec<(&Rate, u64), 4> = SmallVec::new();
         for (_, rule) in self.matching(client) {
             for (measure, amount) in demand.amounts() {
                 let Some(limit) = rule.limit(measure) else { continue };
-                if !limit.rate.has_room(now_ns) {
+                if !limit.rate.has_room(now) {
                     limit.report_refusal(client, now);
                     return Err(Error::TooManyRequests);
                 }
@@ -140,7 +131,7 @@ impl Table {
             }
         }
         for (rate, amount) in passed {
-            rate.take(amount, now_ns);
+            rate.take(amount, now);
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use foldhash::HashMap;
-use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry, opts};
 
 use super::register;
@@ -28,7 +28,7 @@ pub(crate) struct UserMetrics {
     requests: IntCounterVec,
     written_bytes: IntCounterVec,
     watchers: IntGaugeVec,
-    series: RwLock<HashMap<String, UserSeries>>,
+    series: Mutex<HashMap<String, UserSeries>>,
 }
 
 impl UserMetrics {
@@ -47,34 +47,25 @@ impl UserMetrics {
             requests: register(registry, IntCounterVec::new(requests, &["user"])?)?,
             written_bytes: register(registry, IntCounterVec::new(written_bytes, &["user"])?)?,
             watchers: register(registry, IntGaugeVec::new(watchers, &["user"])?)?,
-            series: RwLock::default(),
+            series: Mutex::default(),
         })
     }
 
-    pub(crate) fn of(&self, user: Option<&Arc<str>>) -> MappedRwLockReadGuard<'_, UserSeries> {
+    pub(crate) fn of(&self, user: Option<&Arc<str>>) -> MappedMutexGuard<'_, UserSeries> {
         let user = user.map_or(ANONYMOUS, |user| user);
-        loop {
-            let found = RwLockReadGuard::try_map(self.series.read(), |series| {
-                series
-                    .get(user)
-                    .or_else(|| series.get(OTHERS).filter(|_| series.len() >= USERS_MAX))
-            });
-            match found {
-                Ok(series) => return series,
-                Err(read_lock) => drop(read_lock),
+        MutexGuard::map(self.series.lock(), |series| {
+            let has_own = series.len() < USERS_MAX || series.contains_key(user);
+            let label = if has_own { user } else { OTHERS };
+            if !series.contains_key(label) {
+                let added = UserSeries {
+                    requests: self.requests.with_label_values(&[label]),
+                    written_bytes: self.written_bytes.with_label_values(&[label]),
+                    watchers: self.watchers.with_label_values(&[label]),
+                };
+                series.insert(label.to_owned(), added);
             }
-            self.add(user);
-        }
-    }
-
-    fn add(&self, user: &str) {
-        let mut series = self.series.write();
-        let label = if series.len() < USERS_MAX { user } else { OTHERS };
-        series.entry(label.to_owned()).or_insert_with(|| UserSeries {
-            requests: self.requests.with_label_values(&[label]),
-            written_bytes: self.written_bytes.with_label_values(&[label]),
-            watchers: self.watchers.with_label_values(&[label]),
-        });
+            series.get_mut(label).expect("it was added")
+        })
     }
 }
 

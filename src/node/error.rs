@@ -10,7 +10,6 @@ use castd_storage::failure::is_disk_full;
 use castd_storage::pinned::{DirLost, DirReplaced};
 use castd_storage::wal::WalError;
 
-use crate::audit_log::AuditLogError;
 use crate::bootstrap::join::{self, JoinError};
 use crate::bootstrap::peers::PeerError;
 use crate::config::ConfigError;
@@ -51,9 +50,6 @@ pub enum RunError {
     /// etcd's data cannot be migrated to castd's format.
     #[error(transparent)]
     Migration(#[from] MigrationError),
-    /// The audit log cannot be opened.
-    #[error(transparent)]
-    AuditLog(#[from] AuditLogError),
     /// A file operation failed.
     #[error(transparent)]
     File(#[from] FileError),

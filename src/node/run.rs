@@ -14,7 +14,7 @@ use castd_storage::wal::{self, Identity};
 use castd_storage::{ClusterId, MemberId};
 use futures_util::FutureExt;
 use futures_util::future::join3;
-use prometheus::Registry;
+use prometheus::{IntCounter, Registry};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -25,7 +25,7 @@ use super::replayed_tokens::Absence;
 use super::shutdown::{Held, inform_watchers, transfer_leadership};
 use super::startup::Startup;
 use super::{RunError, clocks, v2_expiry};
-use crate::audit_log::{AuditLog, AuditLogError};
+use crate::audit_log::AuditLog;
 use crate::bootstrap::peers::check_before_migration;
 use crate::bootstrap::{bootstrap_or_join, check_supported, join, warn_if_alone};
 use crate::config::{Config, Discovery};
@@ -292,10 +292,16 @@ fn start_audit_log(
     config: &Config,
     memory: &PlannedMemory,
     registry: &Registry,
-) -> Result<Option<AuditLog>, AuditLogError> {
+) -> Result<Option<AuditLog>, RunError> {
     let Some(path) = &config.audit_log else { return Ok(None) };
     let pool = memory.monitor.pools().audit_log.clone();
-    AuditLog::start(path, config.audit_log_max_mib, pool, registry).map(Some)
+    let dropped_lines = IntCounter::new(
+        "castd_audit_dropped_lines_total",
+        "Changes that have no line in --audit-log, because the file was too slow or has failed.",
+    )?;
+    registry.register(Box::new(dropped_lines.clone()))?;
+    let started = AuditLog::start(path, config.audit_log_max_mib, pool, dropped_lines);
+    Ok(Some(started.map_err(failed("open the audit log", path))?))
 }
 
 /// Starts distributed tracing, if it is configured. As in etcd, a failure is only logged, and does

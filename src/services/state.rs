@@ -202,10 +202,11 @@ impl Services {
         remote: Option<SocketAddr>,
         common_name: Option<String>,
     ) -> Self {
+        let remote = remote.map(|from| SocketAddr::new(from.ip().to_canonical(), from.port()));
         let mut actors = self.actors.for_connection();
         if self.options.is_audited {
-            actors =
-                actors.with_origin(Origin { address: remote, certificate: common_name.clone() });
+            let address = remote.map_or_else(|| "unix".to_owned(), |from| from.to_string());
+            actors = actors.with_origin(Origin { address, certificate: common_name.clone() });
         }
         let common_name =
             if self.options.accepts_certificates { common_name.map(Arc::from) } else { None };

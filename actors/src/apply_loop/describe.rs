@@ -1,5 +1,6 @@
 //! Describes operations for the audit log. Only the fields that are listed here reach that log.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use castd_proto::etcdserverpb::internal_raft_request::Op;
@@ -14,26 +15,11 @@ use crate::messages::audit_log::Description;
 /// Longer names are shortened.
 const NAME_BYTES_MAX: usize = 256;
 
-type Targets = Vec<(&'static str, String)>;
-
 /// Differs after each change of users, roles, alarms, or keys of the v2 API.
-#[derive(PartialEq, Eq)]
-struct ClusterMark {
-    is_auth_enabled: bool,
-    auth_revision: u64,
-    alarms: usize,
-    v2_index: u64,
-}
+type ClusterMark = (bool, u64, usize, u64);
 
-impl ClusterMark {
-    fn of(cluster: &ClusterState) -> Self {
-        Self {
-            is_auth_enabled: cluster.auth.is_enabled(),
-            auth_revision: cluster.auth.revision(),
-            alarms: cluster.alarms.len(),
-            v2_index: cluster.v2.0.index(),
-        }
-    }
+fn mark_of(cluster: &ClusterState) -> ClusterMark {
+    (cluster.auth.is_enabled(), cluster.auth.revision(), cluster.alarms.len(), cluster.v2.0.index())
 }
 
 /// The description of an operation that ApplyLoop has not applied yet.
@@ -58,10 +44,10 @@ impl Draft {
             _ => false,
         };
         let user = if caller.is_internal() { Arc::default() } else { Arc::clone(&caller.username) };
-        let targets = targets(op)?;
+        let targets = BTreeMap::from_iter(targets(op)?);
         let keys = ChangedKeys::default();
         let description = Box::new(Description { index, user, proposer, is_expiry, targets, keys });
-        Some(Self { description, before: ClusterMark::of(cluster) })
+        Some(Self { description, before: mark_of(cluster) })
     }
 
     /// Returns `None` if ApplyLoop has decided the operation, and it has changed nothing.
@@ -80,7 +66,7 @@ impl Draft {
             }
             Ok(_) => {}
         }
-        (ClusterMark::of(cluster) != before).then_some(description)
+        (mark_of(cluster) != before).then_some(description)
     }
 }
 
@@ -91,12 +77,12 @@ pub(super) fn of_membership_change(index: LogIndex, member_id: MemberId) -> Box<
         user: Arc::default(),
         proposer: MemberId::NONE,
         is_expiry: false,
-        targets: vec![("member", member_id.to_string())],
+        targets: BTreeMap::from([("member", member_id.to_string())]),
         keys: ChangedKeys::default(),
     })
 }
 
-fn targets(op: &Op) -> Option<Targets> {
+fn targets(op: &Op) -> Option<Vec<(&'static str, String)>> {
     let shortened = |name: &str| name[..name.floor_char_boundary(NAME_BYTES_MAX)].to_owned();
     let user = |name: &str| ("user", shortened(name));
     let role = |name: &str| ("role", shortened(name));

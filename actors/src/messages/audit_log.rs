@@ -6,7 +6,6 @@
 //! | `Stop` | the member's shutdown | it waits for a second at most |
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::Thread;
 use std::time::SystemTime;
@@ -38,8 +37,8 @@ pub enum AuditMessage {
 /// The connection on which a request arrived. Only the member that received the request knows it.
 #[derive(Debug)]
 pub struct Origin {
-    /// `None` for a Unix socket.
-    pub address: Option<SocketAddr>,
+    /// The client's host and port, or `unix`.
+    pub address: String,
     /// The common name in the client's certificate.
     pub certificate: Option<String>,
 }
@@ -57,7 +56,7 @@ pub struct Description {
     /// Whether a lease or a key of the v2 API has ended because its time had passed.
     pub is_expiry: bool,
     /// The lease, revision, user, role, member or alarm that the operation changes, by kind.
-    pub targets: Vec<(&'static str, String)>,
+    pub targets: BTreeMap<&'static str, String>,
     /// The changed keys. Mvcc sets them, except for those of the v2 API.
     pub keys: ChangedKeys,
 }

@@ -13,6 +13,9 @@ use crate::messages::audit_log::{AuditEdge, AuditMessage, Change, Description, G
 /// The writer's pause is ended once the queue or its memory is filled to one part in this many.
 const WAKE_DIVISOR: u64 = 4;
 
+/// The node of a B-tree with a target.
+const TARGET_BYTES: usize = 512;
+
 #[derive(Debug)]
 pub(super) struct Auditor {
     edge: AuditEdge,
@@ -87,8 +90,7 @@ impl Auditor {
 
 fn memory_bytes(description: &Description) -> u64 {
     let Description { user, targets, keys, .. } = description;
-    let target_bytes: usize =
-        targets.iter().map(|target| size_of_val(target) + target.1.len()).sum();
+    let target_bytes: usize = targets.values().map(|name| TARGET_BYTES + name.len()).sum();
     // The vector of changes may be half empty.
     let fixed_bytes = 2 * size_of::<Change>() + size_of::<Description>();
     (fixed_bytes + user.len() + target_bytes + keys.heap_bytes()) as u64

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 /// Reports shorten user names to this number of characters.
 pub const USER_CHARS_MAX: usize = 100;
@@ -24,22 +25,31 @@ pub enum Source {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientName {
     /// Shortened, and with Rust's escapes.
-    pub user: Option<String>,
+    pub user: Option<Arc<str>>,
     /// Where the connections come from.
     pub source: Source,
 }
 
 impl ClientName {
+    /// The client of a connection. `remote` is `None` for a Unix socket.
+    pub fn new(remote: Option<SocketAddr>, user: Option<Arc<str>>) -> Self {
+        let is_plain = |user: &str| user.chars().all(|it| it.escape_debug().len() == 1);
+        let escaped = |user: Arc<str>| {
+            if is_plain(&user) { user } else { user.escape_debug().to_string().into() }
+        };
+        Self { user: user.map(escaped), source: remote.map_or(Source::Unix, Source::Connection) }
+    }
+
     /// Reads a name of a report.
     pub fn parse(name: &str) -> Self {
         let (user, address) = match name.rsplit_once('@') {
-            Some((user, address)) => (Some(user.to_owned()), address),
+            Some((user, address)) => (Some(user.into()), address),
             None => (None, name),
         };
         let source = if let Ok(connection) = address.parse::<SocketAddr>() {
-            Source::Connection(SocketAddr::new(connection.ip().to_canonical(), connection.port()))
-        } else if let Ok(host) = address.trim_matches(['[', ']']).parse::<IpAddr>() {
-            Source::Host(host.to_canonical())
+            Source::Connection(connection)
+        } else if let Ok(host) = address.parse::<IpAddr>() {
+            Source::Host(host)
         } else if address == "unix" {
             Source::Unix
         } else {
@@ -105,7 +115,7 @@ mod tests {
             Vec::from_iter(all.map(|group| group.to_string()))
         };
         assert_eq!(groups("a@b@[::1]:7"), ["a@b@[::1]:7", "a@b@::1", "a@b@*", ""]);
-        assert_eq!(groups("[::ffff:10.0.0.1]:7"), ["10.0.0.1:7", "10.0.0.1", ""]);
+        assert_eq!(groups("10.0.0.1:7"), ["10.0.0.1:7", "10.0.0.1", ""]);
         assert_eq!(groups("a@unix"), ["a@unix", "a@*", ""]);
     }
 

@@ -46,6 +46,7 @@ func TestMemberFullOfKeysIsUnhealthyUntilItsLimitRises(t *testing.T) {
 	harness.Equal(t, "errors", strings.Join(status.Errors, ","), fmt.Sprintf("memberID:%d alarm:NOSPACE ,%s", s.ID(t), keyMemoryFull))
 	shell := harness.NewShell(t, "ETCDCTL_ENDPOINTS="+s.URL())
 	shell.Run(t, `! castctl endpoint health 2>error && grep 'Active Alarm(s): NOSPACE' error && test -z "$(castctl alarm list)"`)
+	shell.Run(t, "castctl limit set --for-host 10.0.0.7 --writes 0")
 
 	clients := s.Metric(t, "castd_client_connections_max")
 	s.ChangeMemory(t, 256<<20, false)

@@ -192,7 +192,7 @@ func TestFullDiskLeavesWholeLinesAndANamedGap(t *testing.T) {
 	gap := waitForLine(t, dir+"/log", func(l line) bool { return l.Missing == "write failed" })
 	harness.Equal(t, "the gap has indexes", gap.FirstIndex > 0 && gap.FirstIndex <= gap.LastIndex, true)
 	_, err := harness.TryStart(t, harness.Binary(), "--audit-log="+t.TempDir())
-	harness.Matches(t, fmt.Sprint(err), "cannot open --audit-log")
+	harness.Matches(t, fmt.Sprint(err), "open the audit log")
 }
 
 func startThree(t *testing.T, flags ...string) (c *harness.Cluster, paths []string) {

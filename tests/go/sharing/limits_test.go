@@ -3,7 +3,6 @@ package sharing
 import (
 	"errors"
 	"fmt"
-	"strings"
 	"testing"
 	"time"
 
@@ -145,7 +144,7 @@ func TestRulesOutlastAnUnreadableValueARestartAndARestore(t *testing.T) {
 	t.Parallel()
 	c := harness.StartCluster(t, 1)
 	s, shell := c.Members[0], c.Shell(t, longTimeout)
-	shell.Run(t, stopAll)
+	shell.Run(t, "castctl limit set --for-host 127.0.0.1 --writes 0")
 	backup := s.Backup(t)
 	shell.Run(t, `castctl put castd/limits '{"rules": [{"host": "127.0.0.1", "write": 5}]}'`)
 	s.WaitForLog(t, "unknown field `write`")
@@ -168,7 +167,7 @@ func TestRuleIsSetOnlyIfEachMemberWillEnforceIt(t *testing.T) {
 	c.Members[1].SwapToCastd(t)
 	harness.Matches(t, shell.Try(t, set+" --ignore-unreachable").Stderr, "m3 would not enforce it")
 	c.Members[2].SwapToCastd(t)
-	throughProxy := shell.Try(t, "ETCDCTL_ENDPOINTS="+c.Members[0].StartOwnProxy(t).URL()+" "+set)
+	throughProxy := shell.Try(t, "ETCDCTL_ENDPOINTS="+harness.StartProxyOf(t, harness.Binary(), c.Members[0]).URL()+" "+set)
 	harness.Matches(t, throughProxy.Stderr, "no limit was set")
 	c.Members[2].Stop(t)
 	harness.Matches(t, shell.Try(t, set).Stderr, "m3 may not enforce it")
@@ -197,19 +196,4 @@ castctl undelete castd/ --prefix --apply`)
 	shell.Run(t, "castctl limit set --for-host 10.0.0.8 --writes 0; castctl put last 1")
 	atMirror.WaitFor(t, "castctl get last | grep last")
 	harness.Equal(t, "rules at the mirror", atMirror.Run(t, "castctl get castd/limits").Stdout, "")
-}
-
-func TestRuleCanBeSetWhileTheKeysFillTheMemory(t *testing.T) {
-	t.Parallel()
-	c := harness.StartCluster(t, 1)
-	s := c.Members[0]
-	s.LimitMemory(t, 128<<20)
-	client := s.Client(t)
-	var err error
-	for key := 0; err == nil; key++ {
-		err = put(t, client, fmt.Sprint(key, strings.Repeat("k", 200_000)))
-	}
-	harness.Matches(t, err.Error(), "memory")
-	c.Shell(t, longTimeout).Run(t, stopAll)
-	wantRefusal(t, "put", put(t, client, "a"))
 }

@@ -59,8 +59,8 @@ pub(crate) struct Amounts {
     #[arg(long, value_name = "COUNT")]
     writes: Option<u64>,
     /// Bytes of put keys and values in a second, such as 1MB.
-    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
-    write_bytes: Option<u64>,
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_bytes(text).map(Size))]
+    write_bytes: Option<Size>,
     /// Calls in a second that only read.
     #[arg(long, value_name = "COUNT")]
     reads: Option<u64>,
@@ -68,6 +68,10 @@ pub(crate) struct Amounts {
     #[arg(long, value_name = "COUNT")]
     watchers: Option<u64>,
 }
+
+/// A flag of the type `u64` would get Go's syntax for numbers, which has no units.
+#[derive(Clone, Copy, Debug)]
+struct Size(u64);
 
 impl From<Clients> for Rule {
     fn from(clients: Clients) -> Self {
@@ -102,7 +106,7 @@ async fn set(
             None => rules.push_mut(clients.clone()),
         };
         rule.writes = amounts.writes.or(rule.writes);
-        rule.write_bytes = amounts.write_bytes.or(rule.write_bytes);
+        rule.write_bytes = amounts.write_bytes.map(|size| size.0).or(rule.write_bytes);
         rule.reads = amounts.reads.or(rule.reads);
         rule.watchers = amounts.watchers.or(rule.watchers);
         Ok(())
