@@ -99,9 +99,9 @@ impl Follower {
             let Ok(found) = run_blocking(move |wait| newest_readable(&view, wait)).await else {
                 return;
             };
-            if let Some((rules, revision)) = &found {
-                policy.rules.clone_from(&rules.rules);
-                enforced_revision = *revision;
+            if let Some((rules, revision)) = found {
+                policy.rules = rules.rules;
+                enforced_revision = revision;
             }
             self.is_unreadable.set(i64::from(enforced_revision != key_revision));
         }

@@ -170,7 +170,7 @@ func TestRuleIsSetOnlyIfEachMemberWillEnforceIt(t *testing.T) {
 	throughProxy := shell.Try(t, "ETCDCTL_ENDPOINTS="+harness.StartProxyOf(t, harness.Binary(), c.Members[0]).URL()+" "+set)
 	harness.Matches(t, throughProxy.Stderr, "no limit was set")
 	c.Members[2].Stop(t)
-	harness.Matches(t, shell.Try(t, set).Stderr, "m3 may not enforce it")
+	harness.Matches(t, shell.Try(t, set).Stderr, "m3 does not answer")
 	harness.Equal(t, "rules after failures", shell.Run(t, "castctl get castd/limits").Stdout, "")
 	shell.Run(t, set+" --ignore-unreachable")
 	c.Members[2].Restart(t)

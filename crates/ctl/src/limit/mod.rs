@@ -18,7 +18,6 @@ use clap::{Args, Subcommand};
 
 use super::Context;
 use super::args::Global;
-use members::Members;
 
 const KEY: Bytes = Bytes::from_static(LIMITS_KEY);
 
@@ -96,7 +95,7 @@ async fn set(
     amounts: &Amounts,
     ignores_unreachable: bool,
 ) -> Result<(), Failure> {
-    let members = Members::find(context).await?.require_all(ignores_unreachable)?;
+    let enforcers = members::enforcers(context, ignores_unreachable).await?;
     if let Some(user) = &clients.user {
         check_user(context, user).await?;
     }
@@ -111,7 +110,7 @@ async fn set(
         rule.watchers = amounts.watchers.or(rule.watchers);
         Ok(())
     });
-    members.wait_for(revision.await?).await?;
+    members::wait_for(&enforcers, revision.await?).await?;
     outln!("Limit for {} set", clients.clients())
 }
 
