@@ -8,7 +8,7 @@ mod line;
 
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
-use std::{fs, io, thread};
+use std::{io, thread};
 
 use castd_actors::framework::Pool;
 use castd_actors::messages::audit_log::{AuditEdge, AuditMessage, Change, GapCause, Gaps};
@@ -45,15 +45,13 @@ impl AuditLog {
         dropped_lines: IntCounter,
     ) -> io::Result<Self> {
         let gaps = Gaps::new(dropped_lines);
-        let rotation = LogRotation {
-            max_size_mib: max_mib / Config::AUDIT_LOG_FILES,
-            max_backups: Config::AUDIT_LOG_FILES as usize - 1,
-            ..LogRotation::default()
-        };
-        // A rotation must not rename a link, such as /dev/stdout. A new file has no canonical path yet.
-        let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        // A link, such as /dev/stdout, leads to a file that belongs to somebody else.
+        let max_size_mib =
+            if path.is_symlink() { u64::MAX } else { max_mib / Config::AUDIT_LOG_FILES };
+        let max_backups = Config::AUDIT_LOG_FILES as usize - 1;
+        let rotation = LogRotation { max_size_mib, max_backups, ..LogRotation::default() };
         let mut writer = Writer {
-            file: RotatedFile::open(&target, rotation)?,
+            file: RotatedFile::open(path, rotation)?,
             gaps: gaps.clone(),
             text: Vec::new(),
             indexes: Vec::new(),

@@ -22,7 +22,7 @@ use super::table::{Policy, Table};
 
 /// The least time between two looks at a store that keeps changing. An internal watcher would show in
 /// etcd's metrics, and keep WatchHub from dozing.
-const INTERVAL: Duration = Duration::from_millis(250);
+const INTERVAL: Duration = Duration::from_millis(100);
 
 /// The search for readable rules goes back this many values.
 const VALUES_MAX: usize = 100;
@@ -76,10 +76,9 @@ impl Follower {
         let mut views = self.actors.views();
         loop {
             self.refresh().await;
+            tokio::time::sleep(INTERVAL).await;
             // The channel never closes.
             let _ = views.changed().await;
-            tokio::time::sleep(INTERVAL).await;
-            views.mark_unchanged();
         }
     }
 
@@ -106,6 +105,8 @@ impl Follower {
             self.is_unreadable.set(i64::from(enforced_revision != key_revision));
         }
         if policy != self.policy {
+            // Removes the series of former rules.
+            self.refusals.reset();
             self.limits.install(Table::new(policy.clone(), &self.refusals));
             tracing::info!(
                 rules = policy.rules.len(),

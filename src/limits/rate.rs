@@ -21,11 +21,12 @@ impl Rate {
         Self { per_second, started: Instant::now(), refilled_ns: AtomicU64::new(0) }
     }
 
-    /// Whether at least one unit is left. Any amount may then be taken, and later calls pay for the excess.
-    pub(super) fn has_room(&self, now: Instant) -> bool {
+    /// Whether `amount` is left. An amount above the burst needs the whole burst, and later calls pay
+    /// for the excess.
+    pub(super) fn has_room(&self, amount: u64, now: Instant) -> bool {
         let now_ns = (now - self.started).as_nanos() as u64;
         let used_ns = self.refilled_ns.load(Relaxed).saturating_sub(now_ns);
-        self.per_second > 0 && used_ns <= SECOND_NS - self.cost_ns(1)
+        self.per_second > 0 && used_ns <= SECOND_NS.saturating_sub(self.cost_ns(amount))
     }
 
     /// Call this only after [`Self::has_room`].

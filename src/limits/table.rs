@@ -123,7 +123,7 @@ impl Table {
         for (_, rule) in self.matching(client) {
             for (measure, amount) in demand.amounts() {
                 let Some(limit) = rule.limit(measure) else { continue };
-                if !limit.rate.has_room(now) {
+                if !limit.rate.has_room(amount, now) {
                     limit.report_refusal(client, now);
                     return Err(Error::TooManyRequests);
                 }

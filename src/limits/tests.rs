@@ -50,6 +50,14 @@ fn request_above_the_burst_passes_and_later_requests_pay_for_it() {
 }
 
 #[test]
+fn small_writes_pass_beside_refused_large_writes() {
+    let table = table(r#"{"user": "a", "write_bytes": 1000}"#);
+    let now = Instant::now();
+    assert_eq!(admitted(&table, &client("a", ""), Demand::Write { bytes: 300 }, now), 3);
+    assert_eq!(admitted(&table, &client("a", ""), WRITE, now), 10);
+}
+
+#[test]
 fn refused_calls_take_nothing_from_the_other_clients_of_a_rule() {
     let table = table(r#"{"user": "a", "writes": 5}, {"host": "10.0.0.7", "writes": 0}"#);
     let now = Instant::now();

@@ -126,11 +126,15 @@ impl Call {
     /// Counts the call against the limits of its client.
     ///
     /// # Errors
-    /// `TooManyRequests` if a limit refuses the call, or as [`Self::caller`].
+    /// `TooManyRequests` if a limit refuses the call, `RequestTooLarge`, or as [`Self::caller`].
     pub(super) async fn check_limits(&self, demand: Demand) -> Result<(), Error> {
         let limits = &self.services.options.limits;
         if !self.is_limited || !limits.has_rules() {
             return Ok(());
+        }
+        // Later calls must not pay for a request that can never be written.
+        if demand.written_bytes() > self.services.options.max_request_bytes as u64 {
+            return Err(Error::RequestTooLarge);
         }
         let caller = self.caller().await?;
         limits.admit(&self.identity(caller), demand)

@@ -86,9 +86,13 @@ fn targets(op: &Op) -> Option<Vec<(&'static str, String)>> {
     let shortened = |name: &str| name[..name.floor_char_boundary(NAME_BYTES_MAX)].to_owned();
     let user = |name: &str| ("user", shortened(name));
     let role = |name: &str| ("role", shortened(name));
-    let key = |key: &[u8]| ("key", shortened(&String::from_utf8_lossy(key)));
+    let text = |bytes: &[u8]| shortened(&String::from_utf8_lossy(bytes));
+    let range = |key: &[u8], end: &[u8]| vec![("key", text(key)), ("range_end", text(end))];
     let lease = |id: i64| ("lease", format!("{id:016x}"));
     Some(match op {
+        Op::DeleteRange(request) if !request.range_end.is_empty() => {
+            range(&request.key, &request.range_end)
+        }
         Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::V2(_) => Vec::new(),
         Op::AuthEnable(_) | Op::AuthDisable(_) => Vec::new(),
         Op::Compaction(request) => vec![("revision", request.revision.to_string())],
@@ -107,10 +111,13 @@ fn targets(op: &Op) -> Option<Vec<(&'static str, String)>> {
         Op::AuthRoleAdd(request) => vec![role(&request.name)],
         Op::AuthRoleDelete(request) => vec![role(&request.role)],
         Op::AuthRoleGrantPermission(request) => {
-            let granted = request.perm.as_ref().map_or(&[][..], |permission| &permission.key);
-            vec![role(&request.name), key(granted)]
+            let granted = request.perm.as_ref()?;
+            let kind = ("permission", granted.perm_type().as_str_name().to_owned());
+            [range(&granted.key, &granted.range_end), vec![role(&request.name), kind]].concat()
         }
-        Op::AuthRoleRevokePermission(request) => vec![role(&request.role), key(&request.key)],
+        Op::AuthRoleRevokePermission(request) => {
+            [range(&request.key, &request.range_end), vec![role(&request.role)]].concat()
+        }
         // Reads, logins, and the members' own bookkeeping.
         Op::Range(_)
         | Op::AuthStatus(_)

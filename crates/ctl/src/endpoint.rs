@@ -6,11 +6,12 @@ use std::time::Instant;
 use castd_common::cli::{self, Failure, Format, human_bytes, table};
 use castd_common::go::GoDuration;
 use castd_common::{errln, outln};
-use castd_proto::Error;
+use castd_proto::etcdserverpb::alarm_request::AlarmAction;
 use castd_proto::etcdserverpb::{
     AlarmRequest, HashKvRequest, HashKvResponse, Member, MemberListRequest, RangeRequest,
-    StatusRequest, StatusResponse, alarm_request::AlarmAction,
+    StatusRequest, StatusResponse,
 };
+use castd_proto::{Error, LIMITS_KEY};
 use futures_util::future::join_all;
 
 use super::Context;
@@ -165,8 +166,9 @@ impl Health {
             Err(failure) => return Self { endpoint, took: String::new(), error: failure.text },
         };
         let began = Instant::now();
-        // Any key will do: a linearizable read needs a quorum.
-        let read = connection.request(RangeRequest { key: "health".into(), ..Default::default() });
+        // A linearizable read needs a quorum. No limit refuses a read of this key.
+        let read =
+            connection.request(RangeRequest { key: LIMITS_KEY.into(), ..Default::default() });
         let read = read.await;
         let took = GoDuration::from(began.elapsed()).to_string();
         let error = match read {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use castd_common::fetch::fetch;
+use castd_proto::LIMITS_KEY;
 use castd_proto::etcdserverpb::RangeRequest;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
@@ -47,11 +48,12 @@ fn page(status: StatusCode, text: String) -> Response<Body> {
 
 /// Serves `/health`. The proxy is healthy if a linearizable read reaches the cluster.
 async fn health(proxy: &Proxy) -> Response<Body> {
-    let read = RangeRequest { key: "a".into(), ..RangeRequest::default() };
+    // No limit refuses a read of this key.
+    let read = RangeRequest { key: LIMITS_KEY.into(), count_only: true, ..RangeRequest::default() };
     // The read has no credentials, so a cluster with authentication refuses it with one of these
     // codes. That still shows that the read has reached the cluster.
     let auth_errors = [Code::PermissionDenied, Code::InvalidArgument];
-    let answer = timeout(HEALTH_TIMEOUT, proxy.in_namespace(&proxy.client).call(read)).await;
+    let answer = timeout(HEALTH_TIMEOUT, proxy.client.call(read)).await;
     match answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("context deadline exceeded"))) {
         Err(status) if !auth_errors.contains(&status.code()) => {
             let reason = serde_json::Value::from(format!("GET ERROR:{}", status.message()));

@@ -144,9 +144,20 @@ func TestLargeDeletionTakesOneShortLineAndTheFilesStayBounded(t *testing.T) {
 	c.Shell(t).WaitFor(t, fmt.Sprintf("grep -q DeleteRange %s && [ $(ls %s | wc -l) = 5 ]", path, filepath.Dir(path)))
 	deletion := waitForLine(t, path, func(l line) bool { return l.Operation == "DeleteRange" })
 	harness.Equal(t, "keys", fmt.Sprint(len(deletion.Keys), deletion.MoreKeys), fmt.Sprint(128, 128*transactions-128))
-	harness.Fatal(t, os.Remove(path))
+	harness.Equal(t, "range", deletion.Target["key"]+deletion.Target["range_end"], "/0")
+	harness.Fatal(t, os.RemoveAll(filepath.Dir(path)))
 	harness.Fatal(t, put(t, client, "after the removal"))
 	c.Shell(t).WaitFor(t, "grep -q removal "+path)
+}
+
+func TestTargetOfALinkIsNotRotated(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	harness.Fatal(t, os.Symlink("shared", dir+"/link"))
+	s := harness.StartAlone(t, "--audit-log="+dir+"/link", "--audit-log-max-megabytes=5")
+	fill(t, s.Client(t), 50)
+	s.Stop(t)
+	harness.Equal(t, "lines", len(readLog(t, dir+"/shared")), 50)
 }
 
 func TestPutAboveTheQuotaIsLoggedBecauseItIsApplied(t *testing.T) {

@@ -88,7 +88,7 @@ func TestTightestRuleRefusesOnlyWhatItNames(t *testing.T) {
 		s.WaitForPage(t, path, 200, "")
 	}
 	harness.Equal(t, "refused watchers", s.Metric(t, `castd_limit_refusals_total{limit="watchers",rule="127.0.0.0/8"}`), 1)
-	shell.Run(t, "castctl limit set --for-host 10.0.0.1 --reads 1; castctl limit list; castctl limit remove --for-host 127.0.0.0/8")
+	shell.Run(t, "castctl limit set --for-host 10.0.0.1 --reads 1; castctl limit list; castctl endpoint health; castctl limit remove --for-host 127.0.0.0/8")
 	shell.WaitFor(t, "castctl put a 1")
 }
 
@@ -156,6 +156,39 @@ func TestRulesOutlastAnUnreadableValueARestartAndARestore(t *testing.T) {
 	wantRefusal(t, "put after a restart", put(t, s.Client(t), "a"))
 	c.Restore(t, backup, []string{harness.ToolPath("castutl")})
 	wantRefusal(t, "put after a restore", put(t, s.Client(t), "a"))
+}
+
+func TestProxyWithoutReadsStaysHealthyAndNoticesARestore(t *testing.T) {
+	t.Parallel()
+	c := harness.StartCluster(t, 1)
+	s, shell := c.Members[0], c.Shell(t, longTimeout)
+	proxy := harness.StartProxyOf(t, harness.Binary(), s)
+	events := proxy.Client(t).Watch(ctx(t), "a", clientv3.WithCreatedNotify())
+	<-events
+	shell.Run(t, "castctl limit set --for-host 127.0.0.1 --reads 0")
+	proxy.WaitForPage(t, "/health", 200, "true")
+	backup := s.Backup(t)
+	// The harness waits for a read, which the rule would refuse.
+	restart := func() { s.Launch(t); s.WaitForPage(t, "/readyz", 200, "") }
+	s.Kill(t)
+	restart()
+	for range 5 {
+		shell.Run(t, "castctl put a 1")
+		harness.Equal(t, "events after a restart", len((<-events).Events), 1)
+	}
+	s.Kill(t)
+	shell.Run(t, fmt.Sprintf("rm -r %[2]s; castutl snapshot restore %[1]s --data-dir %[2]s --name m1 --initial-cluster m1=%[3]s --initial-advertise-peer-urls %[3]s", backup, s.DataDir(), s.PeerURL()))
+	refusals := `castd_limit_refusals_total{limit="reads",rule="127.0.0.1"}`
+	restart()
+	harness.Eventually(t, time.Minute, "the proxy asks for the revision", func() error {
+		if s.Metric(t, refusals) == 0 {
+			return harness.ErrNotYet
+		}
+		return nil
+	})
+	shell.Run(t, "castctl del castd/limits")
+	response := <-events
+	harness.Equal(t, "end of the watch", response.Err(), rpctypes.ErrCompacted)
 }
 
 func TestRuleIsSetOnlyIfEachMemberWillEnforceIt(t *testing.T) {

@@ -63,7 +63,9 @@ impl Store {
         if let Some(shared) = self.index.shared_key(&record.key) {
             record.key = shared.to_bytes();
         }
-        self.note_changed_key(&record);
+        if let Some(changed) = &mut self.batch.changed_keys {
+            changed.add(&record.key, record.is_tombstone());
+        }
         self.shortcuts.add(&record);
         self.batch.pending.push(record);
         self.batch.derived_bytes += derived_bytes;

@@ -1,6 +1,5 @@
 //! The keys that an operation has put or deleted, for the audit log.
 
-use super::record::Record;
 use super::store::Store;
 
 /// Further keys of an operation are only counted.
@@ -56,11 +55,5 @@ impl Store {
     /// Ends the collection.
     pub fn take_changed_keys(&mut self) -> ChangedKeys {
         self.batch.changed_keys.take().unwrap_or_default()
-    }
-
-    pub(super) fn note_changed_key(&mut self, record: &Record) {
-        if let Some(changed) = &mut self.batch.changed_keys {
-            changed.add(&record.key, record.is_tombstone());
-        }
     }
 }

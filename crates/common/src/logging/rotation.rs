@@ -6,9 +6,9 @@ use flate2::write::GzEncoder;
 use serde::Deserialize;
 use serde_json::error::Category;
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
@@ -77,9 +77,6 @@ impl RotatedFile {
     /// # Errors
     /// That of the file or its directory.
     pub fn open(path: &Path, rotation: LogRotation) -> io::Result<Self> {
-        if let Some(dir) = path.parent() {
-            fs::create_dir_all(dir)?;
-        }
         let file = open_log(path)?;
         let backups = Backups::of(path, rotation);
         let (cleaner, wakeups) = sync_channel(1);
@@ -105,8 +102,8 @@ impl RotatedFile {
         let is_full = metadata.len() + line.len() as u64 > self.backups.rotation.max_size_bytes();
         let is_removed = metadata.is_file() && metadata.nlink() == 0;
         if is_full && metadata.len() > 0 || is_removed {
-            // On failure, the current file grows beyond the limit instead of losing lines.
-            let _ = self.rotate();
+            // On failure, a full file grows beyond the limit instead of losing lines.
+            self.rotate().or_else(|error| if is_removed { Err(error) } else { Ok(()) })?;
             metadata = self.file.metadata()?;
         }
         // A full disk may take a part of a line. Only a pipe cannot be truncated.
@@ -132,6 +129,9 @@ impl RotatedFile {
 }
 
 fn open_log(path: &Path) -> io::Result<File> {
+    if let Some(dir) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    }
     OpenOptions::new().append(true).create(true).mode(0o600).open(path)
 }
 

@@ -46,7 +46,7 @@ pub(super) async fn enforcers(
             }
             Err(status) if status.code() == Code::Unimplemented => {
                 return refusal(format!(
-                    "member {name} would not enforce it: it runs etcd, or a castd before 0.7.0"
+                    "member {name} would not enforce it: it runs etcd, or an older castd"
                 ));
             }
             Err(status) if ignores_unreachable => {
@@ -54,7 +54,8 @@ pub(super) async fn enforcers(
                 errln!("Warning: member {name} does not answer: {}", status.message());
             }
             Err(status) => {
-                let hint = "if that member runs castd 0.7.0 or later, add --ignore-unreachable";
+                let hint =
+                    "if that member runs the same castd as the others, add --ignore-unreachable";
                 return refusal(format!(
                     "member {name} does not answer: {}\nHint: {hint}",
                     status.message()

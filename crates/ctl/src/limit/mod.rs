@@ -30,7 +30,7 @@ pub(crate) enum Limit {
         clients: Clients,
         #[command(flatten)]
         amounts: Amounts,
-        /// Go on although a member does not answer. Only castd 0.7.0 or later will enforce the rule.
+        /// Go on although a member does not answer. It must run the same castd as the others.
         #[arg(long)]
         ignore_unreachable: bool,
     },
@@ -63,7 +63,7 @@ pub(crate) struct Amounts {
     /// Calls in a second that only read.
     #[arg(long, value_name = "COUNT")]
     reads: Option<u64>,
-    /// Open watchers. Only new watchers are refused.
+    /// Open watchers. Only new and resumed watchers are refused.
     #[arg(long, value_name = "COUNT")]
     watchers: Option<u64>,
 }

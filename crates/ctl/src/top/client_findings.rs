@@ -26,7 +26,8 @@ pub(super) fn large_holdings(report: &Report) -> Vec<String> {
     for member in &report.members {
         for row in member.holdings.iter().filter(|row| row.watchers >= HELD_WATCHERS) {
             if ClientName::parse(&row.client).may_leak_watchers() {
-                let advice = advice(&row.client, &format!("--watchers {}", row.watchers));
+                let advice =
+                    new_advice(report, &row.client, &format!("--watchers {}", row.watchers));
                 found.push(format!(
                     "{}: client {} holds {} watchers; {LEAK}{advice}",
                     member.name, row.client, row.watchers
@@ -36,7 +37,7 @@ pub(super) fn large_holdings(report: &Report) -> Vec<String> {
     }
     for client in report.clients.iter().filter(|client| client.leases >= HELD_LEASES) {
         if ClientName::parse(&client.name).may_leak_leases() {
-            let advice = advice(&client.name, "--writes 0");
+            let advice = new_advice(report, &client.name, "--writes 0");
             found.push(format!(
                 "{} holds {} leases; {LEAK}{advice}",
                 subject(client),
@@ -70,22 +71,17 @@ pub(super) fn heavy_client(report: &Report) -> Option<String> {
         client.largest_method,
         client.largest_prefix,
         bytes(client.largest_bytes),
-        limits.map(|limits| advice(&client.name, limits)).unwrap_or_default(),
+        limits.map(|limits| new_advice(report, &client.name, limits)).unwrap_or_default(),
     ))
 }
 
 pub(super) fn limits(report: &Report) -> Vec<String> {
-    let mut sums: BTreeMap<(&str, &str), f64> = BTreeMap::new();
-    for refusal in report.members.iter().flat_map(|member| &member.refusals) {
-        *sums.entry((&refusal.rule, &refusal.limit)).or_default() += refusal.per_second;
+    let mut sums: BTreeMap<&str, f64> = BTreeMap::new();
+    for (rule, per_second) in report.members.iter().flat_map(|member| &member.refusals_per_second) {
+        *sums.entry(rule).or_default() += per_second;
     }
-    let mut found = Vec::new();
-    for ((rule, limit), per_second) in sums {
-        found.push(format!(
-            "the limit --{limit} for {rule} refuses {} requests/s",
-            rate(per_second)
-        ));
-    }
+    let finding = |(rule, sum)| format!("the limit for {rule} refuses {} requests/s", rate(sum));
+    let mut found: Vec<String> = sums.into_iter().map(finding).collect();
     if report.members.iter().any(|member| member.has_unreadable_limits) {
         found.push("the key castd/limits is unreadable; castctl limit list says why".to_owned());
     }
@@ -94,6 +90,20 @@ pub(super) fn limits(report: &Report) -> Vec<String> {
 
 fn subject(client: &Client) -> String {
     format!("{}: client {}", client.member_names(), client.name_with_ports())
+}
+
+/// Empty if a rule for the client's user or host refuses requests already.
+fn new_advice(report: &Report, client: &str, limits: &str) -> String {
+    let name = ClientName::parse(client);
+    let is_limited = |rule: ClientName| {
+        rule.user == name.user && rule.host().is_none_or(|it| Some(it) == name.host())
+    };
+    let mut rules = report.members.iter().flat_map(|member| member.refusals_per_second.keys());
+    if rules.any(|rule| is_limited(ClientName::parse(rule))) {
+        String::new()
+    } else {
+        advice(client, limits)
+    }
 }
 
 /// The command that limits a client, as the end of a finding. Empty if no rule can name the client.

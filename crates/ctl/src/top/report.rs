@@ -17,6 +17,7 @@ use super::sample::{OWN_METHODS, Sample, Samples};
 const REQUEST_SECONDS: &str = "etcd_server_request_duration_seconds";
 const BLOCKED_DIRECTION: &str = "castd_peer_direction_blocked";
 const THROTTLED: &str = "castd_cpu_throttled_seconds_total";
+const REFUSALS: &str = "castd_limit_refusals_total";
 const HANDLED: &str = "grpc_server_handled_total";
 
 /// One update.
@@ -77,7 +78,8 @@ pub(super) struct Member {
     #[serde(flatten)]
     pub(super) reserves: Reserves,
     pub(super) holdings: Vec<Holding>,
-    pub(super) refusals: Vec<Refusal>,
+    /// The requests that limits refuse, by the name of their rule.
+    pub(super) refusals_per_second: BTreeMap<String, f64>,
     pub(super) has_unreadable_limits: bool,
     pub(super) mailboxes: Vec<Mailbox>,
     pub(super) clients: Vec<Traffic>,
@@ -123,14 +125,6 @@ pub(super) struct Holding {
     pub(super) client: String,
     pub(super) watchers: u64,
     pub(super) leases: u64,
-}
-
-/// The requests that one limit of a rule refuses.
-#[derive(Serialize)]
-pub(super) struct Refusal {
-    pub(super) rule: String,
-    pub(super) limit: String,
-    pub(super) per_second: f64,
 }
 
 #[derive(Serialize)]
@@ -259,7 +253,11 @@ impl Member {
         self.round_trip_seconds.retain(|_, seconds| *seconds > 0.0);
         self.heartbeat_seconds = change.now.get("castd_heartbeat_interval_seconds");
         self.differing_peers = gauge("castd_peers_diverged");
-        self.refusals = change.refusals();
+        for rule in change.now.by_label(REFUSALS, "rule").into_keys() {
+            let rate = change.rate(|it| it.sum(REFUSALS, &[("rule", &rule)]));
+            self.refusals_per_second
+                .extend(rate.filter(|rate| *rate > 0.0).map(|rate| (rule, rate)));
+        }
         self.has_unreadable_limits = gauge("castd_limits_unreadable") == Some(1);
         self.reserves = Reserves::new(change.now);
         self.quota_bytes = gauge("etcd_server_quota_backend_bytes");
@@ -353,17 +351,6 @@ impl<'a> Change<'a> {
             (taken, metrics.get("etcd_disk_wal_fsync_duration_seconds_count"))
         };
         is_waiting(before) && is_waiting(self.now) && progress(before) == progress(self.now)
-    }
-
-    fn refusals(&self) -> Vec<Refusal> {
-        let Some((before, seconds)) = self.before else { return Vec::new() };
-        let refusal = |(labels, count): (&Labels, f64)| Refusal {
-            rule: labels.get("rule").unwrap_or_default().to_owned(),
-            limit: labels.get("limit").unwrap_or_default().to_owned(),
-            per_second: count / seconds,
-        };
-        let growth = self.now.growth(before, "castd_limit_refusals_total");
-        growth.into_iter().filter(|(_, count)| *count > 0.0).map(refusal).collect()
     }
 
     fn mailboxes(&self) -> Vec<Mailbox> {

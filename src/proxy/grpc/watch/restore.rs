@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use castd_client::{Client, is_connection_lost};
-use castd_proto::etcdserverpb::{RangeRequest, WatchResponse};
+use castd_proto::Error;
+use castd_proto::etcdserverpb::{RangeRequest, StatusRequest, WatchResponse};
 use tonic::Status;
 
 use super::history::End;
@@ -29,8 +30,18 @@ pub(super) async fn end_lost_topics(
         match client.call(RangeRequest { serializable, ..count.clone() }).await.map(|it| it.header)
         {
             Err(status) if is_connection_lost(&status) => return Err(status),
+            // No limit refuses `Status`. It only rules a restore out, so the watches may have to wait.
+            Err(status) if status.message() == Error::TooManyRequests.to_string() => {
+                let revision = client.call(StatusRequest {}).await?.header.map(|it| it.revision);
+                let is_current = revision >= Some(reached(furthest));
+                return if is_current {
+                    Ok((topics, revision))
+                } else {
+                    Err(Status::unavailable(status.message()))
+                };
+            }
             Ok(Some(found)) if found.revision < reached(furthest) => header = found,
-            // A member that refuses the read refuses the watches too.
+            // A member that denies the read denies the watches too.
             found => return Ok((topics, found.ok().flatten().map(|it| it.revision))),
         }
     }
