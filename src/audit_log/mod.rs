@@ -7,8 +7,9 @@
 mod line;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
-use std::{io, thread};
+use std::{fs, io, thread};
 
 use castd_actors::framework::Pool;
 use castd_actors::messages::audit_log::{AuditEdge, AuditMessage, Change, GapCause, Gaps};
@@ -44,10 +45,10 @@ impl AuditLog {
         memory: Pool,
         dropped_lines: IntCounter,
     ) -> io::Result<Self> {
-        let gaps = Gaps::new(dropped_lines);
+        let gaps = Gaps { unreported: Arc::default(), dropped_lines };
         // A link, such as /dev/stdout, leads to a file that belongs to somebody else.
         let max_size_mib =
-            if path.is_symlink() { u64::MAX } else { max_mib / Config::AUDIT_LOG_FILES };
+            if fs::read_link(path).is_ok() { u64::MAX } else { max_mib / Config::AUDIT_LOG_FILES };
         let max_backups = Config::AUDIT_LOG_FILES as usize - 1;
         let rotation = LogRotation { max_size_mib, max_backups, ..LogRotation::default() };
         let mut writer = Writer {
@@ -123,7 +124,7 @@ impl Writer {
 
     /// Writes the collected lines, and a line for each gap.
     fn write(&mut self) {
-        let gaps = self.gaps.take();
+        let gaps = std::mem::take(&mut *self.gaps.unreported.lock());
         for (cause, gap) in &gaps {
             line::append_gap(&format_time(SystemTime::now()), *cause, *gap, &mut self.text);
         }

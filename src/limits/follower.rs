@@ -27,6 +27,8 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// The search for readable rules goes back this many values.
 const VALUES_MAX: usize = 100;
 
+const UNREADABLE: &str = "cannot read castd/limits; keeping the earlier rules";
+
 /// Keeps a member's [`Limits`] equal to the stored rules.
 pub(crate) struct Follower {
     limits: Arc<Limits>,
@@ -46,17 +48,12 @@ impl Follower {
         actors: ActorSystem,
         registry: &Registry,
     ) -> prometheus::Result<Self> {
-        let refusals = IntCounterVec::new(
-            opts!(
-                "castd_limit_refusals_total",
-                "Requests that a rule of castctl limit has refused."
-            ),
-            &["rule", "limit"],
-        )?;
-        let is_unreadable = IntGauge::new(
-            "castd_limits_unreadable",
-            "1 if the key castd/limits has no valid rules. The member then keeps the earlier rules.",
-        )?;
+        let help =
+            "Requests that a rule of castctl limit has refused, since the rules have changed.";
+        let refusals =
+            IntCounterVec::new(opts!("castd_limit_refusals_total", help), &["rule", "limit"])?;
+        let help = "1 if the key castd/limits has no valid rules. The earlier rules then hold.";
+        let is_unreadable = IntGauge::new("castd_limits_unreadable", help)?;
         registry.register(Box::new(refusals.clone()))?;
         registry.register(Box::new(is_unreadable.clone()))?;
         let policy = Policy::default();
@@ -108,11 +105,7 @@ impl Follower {
             // Removes the series of former rules.
             self.refusals.reset();
             self.limits.install(Table::new(policy.clone(), &self.refusals));
-            tracing::info!(
-                rules = policy.rules.len(),
-                revision = enforced_revision,
-                "set the limits"
-            );
+            tracing::info!(rules = policy.rules.len(), "set the limits");
         }
         self.limits.revision.store(enforced_revision, Relaxed);
         self.policy = policy;
@@ -150,7 +143,7 @@ fn newest_readable(view: &View, wait: MayWait) -> Option<(Rules, i64)> {
             // The revision is compacted.
             Err(ReadError::Refused(_)) => return None,
             Err(ReadError::Value(damage)) => {
-                tracing::error!(error = %damage, "cannot read castd/limits; keeping the earlier rules");
+                tracing::error!(error = %damage, "{UNREADABLE}");
                 return None;
             }
         };
@@ -159,9 +152,7 @@ fn newest_readable(view: &View, wait: MayWait) -> Option<(Rules, i64)> {
         };
         match Rules::parse(&value) {
             Ok(rules) => return Some((rules, mod_revision)),
-            Err(error) => {
-                tracing::error!(%error, revision = mod_revision, "cannot read castd/limits; keeping the earlier rules");
-            }
+            Err(error) => tracing::error!(%error, revision = mod_revision, "{UNREADABLE}"),
         }
         request.revision = mod_revision - 1;
     }

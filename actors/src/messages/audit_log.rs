@@ -99,16 +99,13 @@ pub struct Gap {
 /// The gaps that the file does not name yet. They are no messages, because a full queue causes them.
 #[derive(Clone, Debug)]
 pub struct Gaps {
-    unreported: Arc<Mutex<BTreeMap<GapCause, Gap>>>,
-    dropped_lines: IntCounter,
+    /// The gaps, at most one for each cause.
+    pub unreported: Arc<Mutex<BTreeMap<GapCause, Gap>>>,
+    /// The metric of all lost lines.
+    pub dropped_lines: IntCounter,
 }
 
 impl Gaps {
-    /// No gaps. `dropped_lines` is their metric.
-    pub fn new(dropped_lines: IntCounter) -> Self {
-        Self { unreported: Arc::default(), dropped_lines }
-    }
-
     /// Notes a gap, and merges it with an unreported gap of the same cause.
     pub fn add(&self, cause: GapCause, gap: Gap) {
         let mut unreported = self.unreported.lock();
@@ -121,11 +118,6 @@ impl Gaps {
     pub fn add_line(&self, cause: GapCause, index: LogIndex) {
         self.dropped_lines.inc();
         self.add(cause, Gap { first: index, last: index });
-    }
-
-    /// Removes and returns the unreported gaps.
-    pub fn take(&self) -> BTreeMap<GapCause, Gap> {
-        std::mem::take(&mut self.unreported.lock())
     }
 }
 

@@ -20,8 +20,6 @@ pub enum RulesError {
     Network(String),
     #[error("rule {0} names neither a user nor a host, or has an empty user")]
     NoClient(usize),
-    #[error("rule {0} has the same user and host as an earlier rule")]
-    Repeated(usize),
     #[error("there are more than {RULES_MAX} rules")]
     TooMany,
 }
@@ -163,13 +161,10 @@ impl Rules {
         if parsed.rules.len() > RULES_MAX {
             return Err(RulesError::TooMany);
         }
-        for (at, rule) in parsed.rules.iter().enumerate() {
-            if rule.matches("", None) || rule.user.as_deref() == Some("") {
-                return Err(RulesError::NoClient(at + 1));
-            }
-            if parsed.rules[..at].iter().any(|earlier| earlier.has_same_clients(rule)) {
-                return Err(RulesError::Repeated(at + 1));
-            }
+        let has_no_client =
+            |rule: &Rule| rule.matches("", None) || rule.user.as_deref() == Some("");
+        if let Some(at) = parsed.rules.iter().position(has_no_client) {
+            return Err(RulesError::NoClient(at + 1));
         }
         Ok(parsed)
     }
@@ -207,7 +202,6 @@ mod tests {
             (r#"{"host": "db1"}"#, r#""db1" is not an IP address"#),
             (r#"{"writes": 1}"#, "rule 1 names neither"),
             (r#"{"user": "", "host": "::1"}"#, "empty user"),
-            (r#"{"host": "10.0.0.1"}, {"host": "::ffff:10.0.0.1"}"#, "rule 2 has the same"),
             (&many.join(","), "more than 1000"),
         ] {
             let error = parse(rules).unwrap_err();

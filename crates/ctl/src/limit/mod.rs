@@ -100,10 +100,9 @@ async fn set(
         check_user(context, user).await?;
     }
     let revision = change(context, |rules| {
-        let rule = match rules.iter().position(|rule| rule.has_same_clients(&clients)) {
-            Some(at) => &mut rules[at],
-            None => rules.push_mut(clients.clone()),
-        };
+        let found = rules.iter().position(|rule| rule.has_same_clients(&clients));
+        let rule =
+            if let Some(at) = found { &mut rules[at] } else { rules.push_mut(clients.clone()) };
         rule.writes = amounts.writes.or(rule.writes);
         rule.write_bytes = amounts.write_bytes.map(|size| size.0).or(rule.write_bytes);
         rule.reads = amounts.reads.or(rule.reads);
@@ -115,15 +114,13 @@ async fn set(
 }
 
 async fn remove(context: &Context, clients: &Rule) -> Result<(), Failure> {
-    let removal = change(context, |rules| {
-        let missing = || Failure::new(1, format!("there is no rule for {}", clients.clients()));
-        let at =
-            rules.iter().position(|rule| rule.has_same_clients(clients)).ok_or_else(missing)?;
-        rules.remove(at);
-        Ok(())
-    });
-    removal.await?;
-    outln!("Limit for {} removed", clients.clients())
+    let name = clients.clients();
+    let removal = |rules: &mut Vec<Rule>| {
+        let count = rules.extract_if(.., |rule| rule.has_same_clients(clients)).count();
+        if count > 0 { Ok(()) } else { Err(Failure::new(1, format!("no rule for {name} exists"))) }
+    };
+    change(context, removal).await?;
+    outln!("Limit for {name} removed")
 }
 
 async fn list(context: &Context) -> Result<(), Failure> {

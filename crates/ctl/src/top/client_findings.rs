@@ -99,11 +99,8 @@ fn new_advice(report: &Report, client: &str, limits: &str) -> String {
         rule.user == name.user && rule.host().is_none_or(|it| Some(it) == name.host())
     };
     let mut rules = report.members.iter().flat_map(|member| member.refusals_per_second.keys());
-    if rules.any(|rule| is_limited(ClientName::parse(rule))) {
-        String::new()
-    } else {
-        advice(client, limits)
-    }
+    let has_rule = rules.any(|rule| is_limited(ClientName::parse(rule)));
+    if has_rule { String::new() } else { advice(client, limits) }
 }
 
 /// The command that limits a client, as the end of a finding. Empty if no rule can name the client.

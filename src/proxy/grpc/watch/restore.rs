@@ -33,12 +33,10 @@ pub(super) async fn end_lost_topics(
             // No limit refuses `Status`. It only rules a restore out, so the watches may have to wait.
             Err(status) if status.message() == Error::TooManyRequests.to_string() => {
                 let revision = client.call(StatusRequest {}).await?.header.map(|it| it.revision);
-                let is_current = revision >= Some(reached(furthest));
-                return if is_current {
-                    Ok((topics, revision))
-                } else {
-                    Err(Status::unavailable(status.message()))
-                };
+                if revision < Some(reached(furthest)) {
+                    return Err(Status::unavailable(status.message()));
+                }
+                return Ok((topics, revision));
             }
             Ok(Some(found)) if found.revision < reached(furthest) => header = found,
             // A member that denies the read denies the watches too.
