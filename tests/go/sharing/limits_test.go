@@ -155,6 +155,7 @@ func TestRulesOutlastAnUnreadableValueARestartAndARestore(t *testing.T) {
 	s.Restart(t)
 	wantRefusal(t, "put after a restart", put(t, s.Client(t), "a"))
 	c.Restore(t, backup, []string{harness.ToolPath("castutl")})
+	c.StartAll(t)
 	wantRefusal(t, "put after a restore", put(t, s.Client(t), "a"))
 }
 
@@ -167,7 +168,8 @@ func TestProxyWithoutReadsStaysHealthyAndNoticesARestore(t *testing.T) {
 	<-events
 	shell.Run(t, "castctl limit set --for-host 127.0.0.1 --reads 0")
 	proxy.WaitForPage(t, "/health", 200, "true")
-	backup := s.Backup(t)
+	backup := t.TempDir() + "/backup"
+	shell.Run(t, "castctl snapshot save "+backup)
 	// The harness waits for a read, which the rule would refuse.
 	restart := func() { s.Launch(t); s.WaitForPage(t, "/readyz", 200, "") }
 	s.Kill(t)

@@ -31,7 +31,7 @@ func TestMain(m *testing.M) { harness.Main(m) }
 func ctx(t *testing.T) context.Context { return harness.Context(t, 2*time.Minute) }
 
 // connect returns a client that calls from a host of the loopback network. All users have the password x.
-func connect(t *testing.T, user, host string, servers ...*harness.Server) *clientv3.Client {
+func connect(t testing.TB, user, host string, servers ...*harness.Server) *clientv3.Client {
 	t.Helper()
 	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(host)}}
 	dial := func(ctx context.Context, address string) (net.Conn, error) {
@@ -47,7 +47,7 @@ func connect(t *testing.T, user, host string, servers ...*harness.Server) *clien
 }
 
 // addUsers gives each user the keys below its name, and returns root's shell.
-func addUsers(t *testing.T, c *harness.Cluster, users ...string) *harness.Shell {
+func addUsers(t testing.TB, c *harness.Cluster, users ...string) *harness.Shell {
 	c.Shell(t, longTimeout).Run(t, `for name in `+strings.Join(users, " ")+`; do
 castctl user add $name:x; castctl role add $name; castctl user grant-role $name $name
 castctl role grant-permission $name readwrite /$name/ --prefix; done
