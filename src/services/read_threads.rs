@@ -118,6 +118,9 @@ impl Drop for Running {
 /// The read threads, with a limit of concurrent reads for each [`Cost`].
 pub(super) struct ReadThreads {
     threads: Threads,
+    /// A busy pool starts all the threads that it may, and each keeps freed memory. So reads must not
+    /// share the larger limit of backups.
+    backup_threads: Threads,
     short_reads: Arc<Semaphore>,
     pages: Arc<Semaphore>,
     scans: Arc<Semaphore>,
@@ -129,11 +132,9 @@ impl ReadThreads {
     pub(super) fn new(running: IntGauge, backups_max: usize) -> Self {
         Self {
             running,
-            // The pool has one thread for each backup, and for each permit of the semaphores below.
-            threads: Threads::new(
-                "read",
-                SHORT_READS_MAX + PAGES_MAX + SCANS_MAX + backups_max + REPORTS_MAX,
-            ),
+            // The pool has one thread for each permit of the semaphores below.
+            threads: Threads::new("read", SHORT_READS_MAX + PAGES_MAX + SCANS_MAX + REPORTS_MAX),
+            backup_threads: Threads::new("backup", backups_max),
             short_reads: Arc::new(Semaphore::new(SHORT_READS_MAX)),
             pages: Arc::new(Semaphore::new(PAGES_MAX)),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
@@ -165,14 +166,29 @@ impl ReadThreads {
         .await
     }
 
-    /// Runs `work` on a read thread. The caller has a `permit` from [`Self::permit`], or a place
-    /// in the pool of backups. `permit` is dropped when the work ends.
-    ///
-    /// # Errors
-    /// `Internal` when `work` panics or the member stops.
-    #[expect(clippy::disallowed_methods, reason = "the threads run no async tasks")]
+    /// As [`Self::run`], for a caller that has a `permit` from [`Self::permit`].
     pub(super) async fn run_with<T: Send + 'static>(
         &self,
+        permit: OwnedSemaphorePermit,
+        work: impl FnOnce(MayWait) -> T + Send + 'static,
+    ) -> Result<T, ServiceError> {
+        self.run_on(&self.threads, permit, work).await
+    }
+
+    /// As [`Self::run`], for a caller that has a `place` in the pool of backups.
+    pub(super) async fn run_backup<T: Send + 'static>(
+        &self,
+        place: impl Send + 'static,
+        work: impl FnOnce(MayWait) -> T + Send + 'static,
+    ) -> Result<T, ServiceError> {
+        self.run_on(&self.backup_threads, place, work).await
+    }
+
+    /// `permit` is dropped when the work ends.
+    #[expect(clippy::disallowed_methods, reason = "the threads run no async tasks")]
+    async fn run_on<T: Send + 'static>(
+        &self,
+        threads: &Threads,
         permit: impl Send + 'static,
         work: impl FnOnce(MayWait) -> T + Send + 'static,
     ) -> Result<T, ServiceError> {
@@ -183,6 +199,6 @@ impl ReadThreads {
             let _running = running;
             work(MayWait::on_this_thread())
         };
-        self.threads.run(permit, work).await
+        threads.run(permit, work).await
     }
 }

@@ -78,7 +78,7 @@ pub(crate) async fn snapshot(
                 if is_last_copy { salvage(&export) } else { (export, DamagedValues::default()) };
             send(export, damaged, &batches, &place)
         };
-        let result = services.read_threads.run_with(kept, work).await;
+        let result = services.read_threads.run_backup(kept, work).await;
         services.metrics.services.snapshot_seconds.observe(started.elapsed().as_secs_f64());
         match result {
             Ok(Ok(bytes)) => tracing::info!(

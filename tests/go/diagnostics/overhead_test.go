@@ -2,16 +2,19 @@ package diagnostics
 
 import (
 	"debug/elf"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 
 	"castd.test/conformance/harness"
+	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 // On a busy core, each yield gives a whole time slice to another process.
@@ -33,6 +36,32 @@ func TestThreadsWithoutWorkSleepInsteadOfYielding(t *testing.T) {
 	// Locks yield when they are contended.
 	if yields := count("sched_yield"); yields > 3*puts {
 		t.Errorf("%d yields for %d puts", yields, puts)
+	}
+}
+
+// Each thread keeps some freed memory.
+func TestBusyListsStartNoThreadsBeyondTheirPermits(t *testing.T) {
+	t.Parallel()
+	const permits = 13
+	s := harness.StartAlone(t)
+	client := s.Client(t)
+	for n := range 100 {
+		put(t, client, fmt.Sprint("/list/", n), 20_000)
+	}
+	var readers sync.WaitGroup
+	for range 16 {
+		readers.Go(func() {
+			for range 30 {
+				if _, err := client.Get(ctx(t), "/list/", clientv3.WithPrefix()); err != nil {
+					t.Error(err)
+				}
+			}
+		})
+	}
+	readers.Wait()
+	threads := harness.NewShell(t).Run(t, fmt.Sprintf("grep -lx read /proc/%d/task/*/comm || true", s.Pid())).Stdout
+	if count := strings.Count(threads, "\n"); count == 0 || count > permits {
+		t.Errorf("%d threads read", count)
 	}
 }
 
