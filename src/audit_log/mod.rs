@@ -6,6 +6,7 @@
 
 mod line;
 
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -51,6 +52,8 @@ impl AuditLog {
             if fs::read_link(path).is_ok() { u64::MAX } else { max_mib / Config::AUDIT_LOG_FILES };
         let max_backups = Config::AUDIT_LOG_FILES as usize - 1;
         let rotation = LogRotation { max_size_mib, max_backups, ..LogRotation::default() };
+        // The directory may be the data directory, which must not get a wider mode.
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
         let mut writer = Writer {
             file: RotatedFile::open(path, rotation)?,
             gaps: gaps.clone(),

@@ -180,15 +180,7 @@ func TestProxyWithoutReadsStaysHealthyAndNoticesARestore(t *testing.T) {
 	}
 	s.Kill(t)
 	shell.Run(t, fmt.Sprintf("rm -r %[2]s; castutl snapshot restore %[1]s --data-dir %[2]s --name m1 --initial-cluster m1=%[3]s --initial-advertise-peer-urls %[3]s", backup, s.DataDir(), s.PeerURL()))
-	refusals := `castd_limit_refusals_total{limit="reads",rule="127.0.0.1"}`
 	restart()
-	harness.Eventually(t, time.Minute, "the proxy asks for the revision", func() error {
-		if s.Metric(t, refusals) == 0 {
-			return harness.ErrNotYet
-		}
-		return nil
-	})
-	shell.Run(t, "castctl del castd/limits")
 	response := <-events
 	harness.Equal(t, "end of the watch", response.Err(), rpctypes.ErrCompacted)
 }

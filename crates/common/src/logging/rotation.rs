@@ -6,9 +6,9 @@ use flate2::write::GzEncoder;
 use serde::Deserialize;
 use serde_json::error::Category;
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
@@ -130,7 +130,7 @@ impl RotatedFile {
 
 fn open_log(path: &Path) -> io::Result<File> {
     if let Some(dir) = path.parent() {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        fs::create_dir_all(dir)?;
     }
     OpenOptions::new().append(true).create(true).mode(0o600).open(path)
 }

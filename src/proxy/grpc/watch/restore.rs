@@ -27,17 +27,16 @@ pub(super) async fn end_lost_topics(
     let mut header = Default::default();
     // Only a linearizable read tells a restore from a member that lags.
     for serializable in [true, false] {
-        match client.call(RangeRequest { serializable, ..count.clone() }).await.map(|it| it.header)
-        {
-            Err(status) if is_connection_lost(&status) => return Err(status),
-            // No limit refuses `Status`. It only rules a restore out, so the watches may have to wait.
+        let read = client.call(RangeRequest { serializable, ..count.clone() }).await;
+        let found = match read {
+            // No limit refuses `Status`. A member that lags then counts as restored, which loses no event.
             Err(status) if status.message() == Error::TooManyRequests.to_string() => {
-                let revision = client.call(StatusRequest {}).await?.header.map(|it| it.revision);
-                if revision < Some(reached(furthest)) {
-                    return Err(Status::unavailable(status.message()));
-                }
-                return Ok((topics, revision));
+                client.call(StatusRequest {}).await.map(|it| it.header)
             }
+            read => read.map(|it| it.header),
+        };
+        match found {
+            Err(status) if is_connection_lost(&status) => return Err(status),
             Ok(Some(found)) if found.revision < reached(furthest) => header = found,
             // A member that denies the read denies the watches too.
             found => return Ok((topics, found.ok().flatten().map(|it| it.revision))),
