@@ -11,7 +11,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// The history takes 16 s on this link, and the lease has 5 s.
+// The history takes 16 s on this link, and the lease has 10 s. Lost packets alone can delay a renewal by 4 s.
 func TestWatchersThatCatchUpAtAProxyEndNoLeaseOnANarrowLink(t *testing.T) {
 	t.Parallel()
 	const watchers, eventsEach, valueBytes = 250, 2, 16_000
@@ -22,7 +22,7 @@ func TestWatchersThatCatchUpAtAProxyEndNoLeaseOnANarrowLink(t *testing.T) {
 		_, err := writer.Put(ctx, fmt.Sprint(i%watchers), strings.Repeat("v", valueBytes))
 		harness.Fatal(t, err)
 	}
-	lease, err := holder.Grant(ctx, 5)
+	lease, err := holder.Grant(ctx, 10)
 	harness.Fatal(t, err)
 	_, err = holder.KeepAlive(ctx, lease.ID)
 	harness.Fatal(t, err)

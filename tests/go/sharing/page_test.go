@@ -115,9 +115,9 @@ func TestPageFindsAndStopsARunawayWhileThreeFleetsGoOn(t *testing.T) {
 		return harness.Guide(t, page, heading, "10.0.0.", "127.0.0.", "/var/log/castd", logs)
 	}
 
-	runaway, value := connect(t, "search", "127.0.0.7", c.Members...), strings.Repeat("v", 10_000)
+	runaway, value := connect(t, "search", "127.0.0.7", c.Members...), strings.Repeat("v", 50_000)
 	var lastAccepted atomic.Pointer[time.Time]
-	stopRunaway := repeat(t, 4, 0, func() {
+	stopRunaway := repeat(t, 8, 0, func() {
 		started := time.Now()
 		if _, err := runaway.Put(runaway.Ctx(), "/search/index", value); err == nil {
 			lastAccepted.Store(&started)

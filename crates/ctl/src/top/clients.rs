@@ -51,6 +51,10 @@ impl Client {
         Vec::from_iter(self.members.iter().map(String::as_str)).join(",")
     }
 
+    fn add_port(&mut self, port: Option<u16>) {
+        self.ports.extend(port.filter(|port| !self.ports.contains(port)));
+    }
+
     fn add_traffic(&mut self, row: &Traffic) {
         self.requests_per_second += row.requests_per_second;
         self.bytes_per_second += row.bytes_per_second;
@@ -72,11 +76,15 @@ pub(super) fn sum(members: &[Member]) -> Vec<Client> {
     }
     traffic.sort_by_key(|(_, row)| Reverse(row.bytes_per_second as u64));
     for (member, row) in traffic {
-        row_of(&mut sums, member, &row.name).add_traffic(row);
+        let (client, port) = row_of(&mut sums, member, &row.name);
+        client.add_traffic(row);
+        // A quiet program on the same host is not the one to look for.
+        client.add_port(port.filter(|_| row.bytes_per_second >= client.bytes_per_second / 10.0));
     }
     for member in members {
         for held in &member.holdings {
-            let client = row_of(&mut sums, member, &held.client);
+            let (client, port) = row_of(&mut sums, member, &held.client);
+            client.add_port(port);
             client.watchers += held.watchers;
             client.leases += held.leases;
         }
@@ -86,12 +94,12 @@ pub(super) fn sum(members: &[Member]) -> Vec<Client> {
     clients
 }
 
-/// The sum to which a member's row with this name belongs.
+/// The sum to which a member's row with this name belongs, and the row's port.
 fn row_of<'a>(
     sums: &'a mut BTreeMap<ClientName, Client>,
     member: &Member,
     name: &str,
-) -> &'a mut Client {
+) -> (&'a mut Client, Option<u16>) {
     let mut group = ClientName::parse(name);
     let mut port = None;
     if let Source::Connection(address) = group.source {
@@ -101,12 +109,7 @@ fn row_of<'a>(
     let named = |group: &ClientName| Client { name: group.to_string(), ..Client::default() };
     let client = sums.entry(group).or_insert_with_key(named);
     client.members.insert(member.name.clone());
-    if let Some(port) = port
-        && !client.ports.contains(&port)
-    {
-        client.ports.push(port);
-    }
-    client
+    (client, port)
 }
 
 #[cfg(test)]
