@@ -1,4 +1,4 @@
-//! What a call counts as.
+//! Classifies calls.
 
 use castd_common::limits::Measure;
 use castd_proto::LIMITS_KEY;
@@ -6,7 +6,6 @@ use castd_proto::etcdserverpb::request_op::Request;
 use castd_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use castd_storage::log_entry::has_put;
 
-/// What a call counts as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Demand {
     /// A call that uses only the key of the rules. It is never limited.

@@ -34,7 +34,6 @@ pub(super) struct Limit {
     pub(super) max: u64,
     /// Unused for watchers.
     rate: Rate,
-    /// The rule's name in logs.
     clients: String,
     refusals: IntCounter,
     log: Mutex<Throttle>,
@@ -82,7 +81,6 @@ impl EnforcedRule {
     }
 }
 
-/// What a [`Table`] is built from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Policy {
     pub(super) rules: Vec<Rule>,

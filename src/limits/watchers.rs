@@ -55,7 +55,6 @@ impl OpenWatchers {
     }
 }
 
-/// The watchers of one stream.
 #[derive(Debug)]
 pub(crate) struct StreamWatchers {
     limits: Arc<Limits>,

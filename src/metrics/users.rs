@@ -17,7 +17,6 @@ const OTHERS: &str = "(others)";
 /// The label of clients without a user. Prometheus would drop an empty label.
 const ANONYMOUS: &str = "(none)";
 
-/// The metrics of one user.
 pub(crate) struct UserSeries {
     pub(crate) requests: IntCounter,
     pub(crate) written_bytes: IntCounter,

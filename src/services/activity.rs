@@ -45,7 +45,6 @@ pub(crate) async fn activity(
     Ok(response.into())
 }
 
-/// Reports which rules this member enforces.
 pub(crate) async fn limits(call: Call, _request: LimitsRequest) -> ServiceResult<LimitsResponse> {
     let actors = &call.services.actors;
     let response = LimitsResponse {
