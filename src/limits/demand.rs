@@ -3,8 +3,9 @@
 use castd_common::limits::Measure;
 use castd_proto::LIMITS_KEY;
 use castd_proto::etcdserverpb::request_op::Request;
-use castd_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use castd_proto::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
 use castd_storage::log_entry::has_put;
+use castd_storage::quota::larger_branch_bytes;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Demand {
@@ -24,7 +25,7 @@ impl Demand {
         if request.key == LIMITS_KEY {
             Self::Rules
         } else {
-            Self::Write { bytes: bytes_of(request) }
+            Self::Write { bytes: put_bytes(request) }
         }
     }
 
@@ -38,7 +39,7 @@ impl Demand {
         if compares_rules && operations(request).all(uses_rules) {
             Self::Rules
         } else if has_put(request) {
-            Self::Write { bytes: txn_bytes(request) }
+            Self::Write { bytes: larger_branch_bytes(request, put_bytes) }
         } else if has_deletion(request) {
             Self::Deletion
         } else {
@@ -65,17 +66,8 @@ pub(super) fn is_rules_key(key: &[u8], range_end: &[u8]) -> bool {
     key == LIMITS_KEY && range_end.is_empty()
 }
 
-fn bytes_of(request: &PutRequest) -> u64 {
+fn put_bytes(request: &PutRequest) -> u64 {
     (request.key.len() + request.value.len()) as u64
-}
-
-fn txn_bytes(txn: &TxnRequest) -> u64 {
-    let op_bytes = |op: &RequestOp| match &op.request {
-        Some(Request::RequestPut(put)) => bytes_of(put),
-        Some(Request::RequestTxn(nested)) => txn_bytes(nested),
-        _ => 0,
-    };
-    u64::max(txn.success.iter().map(op_bytes).sum(), txn.failure.iter().map(op_bytes).sum())
 }
 
 fn operations(txn: &TxnRequest) -> impl Iterator<Item = &Request> {

@@ -5,15 +5,15 @@
 //! watcher or a lease.
 
 mod demand;
-mod follower;
 mod rate;
+mod rules_reader;
 mod table;
 #[cfg(test)]
 mod tests;
 mod watchers;
 
 pub(crate) use demand::Demand;
-pub(crate) use follower::Follower;
+pub(crate) use rules_reader::RulesReader;
 pub(crate) use table::Identity;
 pub(crate) use watchers::StreamWatchers;
 

@@ -34,7 +34,7 @@ pub(super) struct Limit {
     pub(super) max: u64,
     /// Unused for watchers.
     rate: Rate,
-    clients: String,
+    rule_name: String,
     refusals: IntCounter,
     log: Mutex<Throttle>,
 }
@@ -44,7 +44,7 @@ impl Limit {
         self.refusals.inc();
         if self.log.lock().pass(now) {
             tracing::warn!(
-                { rule = self.clients, limit = self.measure.name(), max = self.max,
+                { rule = self.rule_name, limit = self.measure.name(), max = self.max,
                   "user-name" = &*client.user, host = client.host.map(|host| host.to_string()),
                   "refused-total" = self.refusals.get() },
                 "refused a request above its limit"
@@ -61,14 +61,14 @@ pub(super) struct EnforcedRule {
 
 impl EnforcedRule {
     fn new(rule: Rule, refusals: &IntCounterVec) -> Self {
-        let clients = rule.clients();
+        let rule_name = rule.name();
         let limit = |measure: Measure| {
             rule.limit(measure).map(|max| Limit {
                 measure,
                 max,
                 rate: Rate::new(max),
-                clients: clients.clone(),
-                refusals: refusals.with_label_values(&[&clients, measure.name()]),
+                rule_name: rule_name.clone(),
+                refusals: refusals.with_label_values(&[&rule_name, measure.name()]),
                 log: Mutex::new(Throttle::new(LOG_INTERVAL)),
             })
         };

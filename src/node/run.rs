@@ -34,7 +34,7 @@ use crate::data_dir::files::failed;
 use crate::data_dir::owner::AsOwner;
 use crate::data_dir::{DataDir, find_data_nearby, warn_if_temporary};
 use crate::diagnostics::Traces;
-use crate::limits::Follower;
+use crate::limits::RulesReader;
 use crate::memory::MemoryMonitor;
 use crate::metrics::register_features;
 use crate::migration::restored_log::move_restored_log;
@@ -234,7 +234,7 @@ async fn run_member(
         arbiters.push(running.consensus_arbiter());
     }
     options.services.traces = start_traces(config);
-    let limits = Follower::new(Arc::clone(&options.services.limits), actors.clone(), &registry)?;
+    let limits = RulesReader::new(Arc::clone(&options.services.limits), actors.clone(), &registry)?;
     let server = serve(listeners, &actors, &registry, &options, &arbiters)?;
     control.status.send_replace(Status { endpoints, is_started: true, ..Status::default() });
     let on_ready = || {
@@ -414,7 +414,7 @@ struct Duties<'a> {
     sampler: &'a Sampler,
     absence: &'a Absence,
     disk: &'a RealDisk,
-    limits: Follower,
+    limits: RulesReader,
     /// Whether to run the initial corruption check.
     check_hashes: bool,
 }

@@ -16,16 +16,27 @@ use crate::messages::audit_log::Description;
 const NAME_BYTES_MAX: usize = 256;
 
 /// Differs after each change of users, roles, alarms, or keys of the v2 API.
-type ClusterMark = (bool, u64, usize, u64);
+#[derive(PartialEq, Eq)]
+struct ClusterFingerprint {
+    is_auth_enabled: bool,
+    auth_revision: u64,
+    alarm_count: usize,
+    v2_index: u64,
+}
 
-fn mark_of(cluster: &ClusterState) -> ClusterMark {
-    (cluster.auth.is_enabled(), cluster.auth.revision(), cluster.alarms.len(), cluster.v2.0.index())
+fn fingerprint(cluster: &ClusterState) -> ClusterFingerprint {
+    ClusterFingerprint {
+        is_auth_enabled: cluster.auth.is_enabled(),
+        auth_revision: cluster.auth.revision(),
+        alarm_count: cluster.alarms.len(),
+        v2_index: cluster.v2.0.index(),
+    }
 }
 
 /// The description of an operation that ApplyLoop has not applied yet.
 pub(super) struct Draft {
     description: Box<Description>,
-    before: ClusterMark,
+    before: ClusterFingerprint,
 }
 
 impl Draft {
@@ -47,7 +58,7 @@ impl Draft {
         let targets = BTreeMap::from_iter(targets(op)?);
         let keys = ChangedKeys::default();
         let description = Box::new(Description { index, user, proposer, is_expiry, targets, keys });
-        Some(Self { description, before: mark_of(cluster) })
+        Some(Self { description, before: fingerprint(cluster) })
     }
 
     /// Returns `None` if ApplyLoop has decided the operation, and it has changed nothing.
@@ -66,7 +77,7 @@ impl Draft {
             }
             Ok(_) => {}
         }
-        (mark_of(cluster) != before).then_some(description)
+        (fingerprint(cluster) != before).then_some(description)
     }
 }
 

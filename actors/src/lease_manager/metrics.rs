@@ -1,4 +1,4 @@
-//! LeaseManager's metrics. Those that etcd has too have its names.
+//! LeaseManager's metrics. All except `castd_leases` have etcd's names.
 
 use castd_storage::mvcc::LeaseChange;
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge, Registry, exponential_buckets};

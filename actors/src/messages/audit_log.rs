@@ -51,7 +51,7 @@ pub struct Description {
     pub index: LogIndex,
     /// Empty without authentication, and if the entry names no client.
     pub user: Arc<str>,
-    /// [`MemberId::NONE`] if the entry does not name it, as in etcd's entries.
+    /// The member that proposed the entry. [`MemberId::NONE`] if unknown, as for etcd's entries.
     pub proposer: MemberId,
     /// Whether a lease or a key of the v2 API has ended because its time had passed.
     pub is_expiry: bool,
@@ -96,7 +96,7 @@ pub struct Gap {
     pub last: LogIndex,
 }
 
-/// The gaps that the file does not name yet. They are no messages, because a full queue causes them.
+/// The gaps that the file does not name yet. They bypass the queue, which may be full.
 #[derive(Clone, Debug)]
 pub struct Gaps {
     /// The gaps, at most one for each cause.

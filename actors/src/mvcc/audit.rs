@@ -10,10 +10,10 @@ use crossbeam_channel::TrySendError;
 use crate::framework::Held;
 use crate::messages::audit_log::{AuditEdge, AuditMessage, Change, Description, Gap, GapCause};
 
-/// The writer's pause is ended once the queue or its memory is filled to one part in this many.
+/// Mvcc wakes the writer once 1/`WAKE_DIVISOR` of the queue or of its memory is used.
 const WAKE_DIVISOR: u64 = 4;
 
-/// The node of a B-tree with a target.
+/// An upper bound of the memory of one entry in `Description::targets`, without its text.
 const TARGET_BYTES: usize = 512;
 
 #[derive(Debug)]

@@ -60,18 +60,20 @@ pub fn put_cost_bytes(request: &PutRequest) -> u64 {
 
 /// Bytes that a transaction counts against the quota. Of its two branches, only the larger counts.
 pub fn txn_cost_bytes(request: &TxnRequest) -> u64 {
-    branch_cost_bytes(&request.success).max(branch_cost_bytes(&request.failure))
+    larger_branch_bytes(request, put_cost_bytes)
 }
 
-/// Bytes that one branch of a transaction counts against the quota. Reads and deletions count as 0.
-fn branch_cost_bytes(ops: &[RequestOp]) -> u64 {
-    ops.iter()
-        .map(|op| match &op.request {
-            Some(Request::RequestPut(put)) => put_cost_bytes(put),
-            Some(Request::RequestTxn(nested)) => txn_cost_bytes(nested),
-            _ => 0,
-        })
-        .sum()
+/// Sums `put_bytes` over the puts of each branch, and returns the larger sum. Reads and deletions
+/// count as 0.
+pub fn larger_branch_bytes(request: &TxnRequest, put_bytes: fn(&PutRequest) -> u64) -> u64 {
+    let op_bytes = |op: &RequestOp| match &op.request {
+        Some(Request::RequestPut(put)) => put_bytes(put),
+        Some(Request::RequestTxn(nested)) => larger_branch_bytes(nested, put_bytes),
+        _ => 0,
+    };
+    let success_bytes: u64 = request.success.iter().map(op_bytes).sum();
+    let failure_bytes: u64 = request.failure.iter().map(op_bytes).sum();
+    success_bytes.max(failure_bytes)
 }
 
 #[cfg(test)]

@@ -132,8 +132,8 @@ impl Rule {
         }
     }
 
-    /// The rule's clients in the notation of reports: `user@host`, `user@*` or `host`.
-    pub fn clients(&self) -> String {
+    /// The rule's name in logs, metrics and `castctl`: `user@host`, `user@*` or `host`.
+    pub fn name(&self) -> String {
         let host = self.host.map_or_else(|| "*".to_owned(), String::from);
         match &self.user {
             Some(user) => format!("{}@{host}", user.escape_debug()),
@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn rule_matches_only_its_user_in_its_network() {
         let rule = parse(r#"{"user": "a", "host": "10.0.0.7/24"}"#).unwrap().remove(0);
-        assert_eq!(rule.clients(), "a@10.0.0.0/24");
+        assert_eq!(rule.name(), "a@10.0.0.0/24");
         let matches = |user, host: &str| rule.matches(user, host.parse().ok());
         assert!(matches("a", "10.0.0.255"));
         for (user, host) in [("b", "10.0.0.7"), ("", "10.0.0.7"), ("a", "10.0.1.0"), ("a", "unix")]

@@ -110,11 +110,11 @@ async fn set(
         Ok(())
     });
     members::wait_for(&enforcers, revision.await?).await?;
-    outln!("Limit for {} set", clients.clients())
+    outln!("Limit for {} set", clients.name())
 }
 
 async fn remove(context: &Context, clients: &Rule) -> Result<(), Failure> {
-    let name = clients.clients();
+    let name = clients.name();
     let removal = |rules: &mut Vec<Rule>| {
         let count = rules.extract_if(.., |rule| rule.has_same_clients(clients)).count();
         if count > 0 { Ok(()) } else { Err(Failure::new(1, format!("no rule for {name} exists"))) }
@@ -131,7 +131,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
             Some(count) => count.to_string(),
             None => "-".to_owned(),
         };
-        std::iter::once(rule.clients()).chain(Measure::ALL.map(cell)).collect()
+        std::iter::once(rule.name()).chain(Measure::ALL.map(cell)).collect()
     };
     match context.printer.format {
         Format::Json => outln!("{}", serde_json::to_string(&rules)?),

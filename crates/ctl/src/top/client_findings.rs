@@ -26,8 +26,11 @@ pub(super) fn large_holdings(report: &Report) -> Vec<String> {
     for member in &report.members {
         for row in member.holdings.iter().filter(|row| row.watchers >= HELD_WATCHERS) {
             if ClientName::parse(&row.client).may_leak_watchers() {
-                let advice =
-                    new_advice(report, &row.client, &format!("--watchers {}", row.watchers));
+                let advice = advice_unless_limited(
+                    report,
+                    &row.client,
+                    &format!("--watchers {}", row.watchers),
+                );
                 found.push(format!(
                     "{}: client {} holds {} watchers; {LEAK}{advice}",
                     member.name, row.client, row.watchers
@@ -37,7 +40,7 @@ pub(super) fn large_holdings(report: &Report) -> Vec<String> {
     }
     for client in report.clients.iter().filter(|client| client.leases >= HELD_LEASES) {
         if ClientName::parse(&client.name).may_leak_leases() {
-            let advice = new_advice(report, &client.name, "--writes 0");
+            let advice = advice_unless_limited(report, &client.name, "--writes 0");
             found.push(format!(
                 "{} holds {} leases; {LEAK}{advice}",
                 subject(client),
@@ -71,7 +74,9 @@ pub(super) fn heavy_client(report: &Report) -> Option<String> {
         client.largest_method,
         client.largest_prefix,
         bytes(client.largest_bytes),
-        limits.map(|limits| new_advice(report, &client.name, limits)).unwrap_or_default(),
+        limits
+            .map(|limits| advice_unless_limited(report, &client.name, limits))
+            .unwrap_or_default(),
     ))
 }
 
@@ -93,7 +98,7 @@ fn subject(client: &Client) -> String {
 }
 
 /// Empty if a rule for the client's user or host refuses requests already.
-fn new_advice(report: &Report, client: &str, limits: &str) -> String {
+fn advice_unless_limited(report: &Report, client: &str, limits: &str) -> String {
     let name = ClientName::parse(client);
     let is_limited = |rule: ClientName| {
         rule.user == name.user && rule.host().is_none_or(|it| Some(it) == name.host())

@@ -78,8 +78,10 @@ pub(super) fn sum(members: &[Member]) -> Vec<Client> {
     for (member, row) in traffic {
         let (client, port) = row_of(&mut sums, member, &row.name);
         client.add_traffic(row);
-        // A quiet program on the same host is not the one to look for.
-        client.add_port(port.filter(|_| row.bytes_per_second >= client.bytes_per_second / 10.0));
+        // Leave out the ports of quiet programs on the same host.
+        if row.bytes_per_second >= client.bytes_per_second / 10.0 {
+            client.add_port(port);
+        }
     }
     for member in members {
         for held in &member.holdings {

@@ -254,9 +254,10 @@ impl Member {
         self.heartbeat_seconds = change.now.get("castd_heartbeat_interval_seconds");
         self.differing_peers = gauge("castd_peers_diverged");
         for rule in change.now.by_label(REFUSALS, "rule").into_keys() {
-            let rate = change.rate(|it| it.sum(REFUSALS, &[("rule", &rule)]));
-            self.refusals_per_second
-                .extend(rate.filter(|rate| *rate > 0.0).map(|rate| (rule, rate)));
+            let rate = change.rate(|it| it.sum(REFUSALS, &[("rule", &rule)])).unwrap_or_default();
+            if rate > 0.0 {
+                self.refusals_per_second.insert(rule, rate);
+            }
         }
         self.has_unreadable_limits = gauge("castd_limits_unreadable") == Some(1);
         self.reserves = Reserves::new(change.now);

@@ -38,7 +38,7 @@ pub(super) async fn end_lost_topics(
         match found {
             Err(status) if is_connection_lost(&status) => return Err(status),
             Ok(Some(found)) if found.revision < reached(furthest) => header = found,
-            // A member that denies the read denies the watches too.
+            // If the member denies the read, it will deny the resumed watches too.
             found => return Ok((topics, found.ok().flatten().map(|it| it.revision))),
         }
     }

@@ -20,7 +20,7 @@ use prometheus::{IntCounterVec, IntGauge, Registry, opts};
 use super::Limits;
 use super::table::{Policy, Table};
 
-/// The least time between two looks at a store that keeps changing. An internal watcher would show in
+/// The key of the rules is read at most this often. An internal watcher would show in
 /// etcd's metrics, and keep WatchHub from dozing.
 const INTERVAL: Duration = Duration::from_millis(100);
 
@@ -30,11 +30,11 @@ const VALUES_MAX: usize = 100;
 const UNREADABLE: &str = "cannot read castd/limits; keeping the earlier rules";
 
 /// Keeps a member's [`Limits`] equal to the stored rules.
-pub(crate) struct Follower {
+pub(crate) struct RulesReader {
     limits: Arc<Limits>,
     actors: ActorSystem,
     policy: Policy,
-    /// The key's mod revision at the last look; 0 if the key did not exist.
+    /// The key's mod revision when it was last read; 0 if the key did not exist.
     key_revision: i64,
     /// Whether authentication was on when `policy` got its exempt users, and the revision of the users.
     auth_version: Option<(bool, u64)>,
@@ -42,7 +42,7 @@ pub(crate) struct Follower {
     is_unreadable: IntGauge,
 }
 
-impl Follower {
+impl RulesReader {
     pub(crate) fn new(
         limits: Arc<Limits>,
         actors: ActorSystem,
@@ -89,7 +89,8 @@ impl Follower {
         if key_revision == self.key_revision && !has_new_users {
             return;
         }
-        let mut policy = Policy { rules: self.policy.rules.clone(), exempt_users: roots(auth) };
+        let mut policy =
+            Policy { rules: self.policy.rules.clone(), exempt_users: root_users(auth) };
         let mut enforced_revision = self.limits.revision();
         if key_revision != self.key_revision {
             let Ok(found) = run_blocking(move |wait| newest_readable(&view, wait)).await else {
@@ -114,7 +115,7 @@ impl Follower {
     }
 }
 
-fn roots(auth: &AuthState) -> BTreeSet<String> {
+fn root_users(auth: &AuthState) -> BTreeSet<String> {
     let is_root = |name: &&String| {
         auth.is_enabled()
             && auth.access(&Caller::current(name.as_str().into())).check_admin().is_ok()
