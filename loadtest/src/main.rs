@@ -43,6 +43,8 @@ const NOT_RUN: u8 = 2;
 const NO_PERMISSION: u8 = 3;
 
 fn main() -> ExitCode {
+    // SAFETY: no thread has been started yet.
+    unsafe { castd_common::resolver::use_hosts_file_and_dns() };
     interrupt::end_process_one();
     load::usage::raise_file_limit();
     match cli::run(cli::Cli::parse().command) {

@@ -8,5 +8,7 @@ use castd::internal::Allocator;
 static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
+    // SAFETY: no thread has been started yet.
+    unsafe { castd_common::resolver::use_hosts_file_and_dns() };
     castd::internal::run_castd()
 }

@@ -10,6 +10,7 @@
 //! | [`go`] | Go's formats and error texts |
 //! | [`expiry`], [`clients`] | warnings that both a member and `castctl top` give, and the names of clients |
 //! | [`limits`] | the rules that `castctl limit` writes, and members enforce |
+//! | [`resolver`] | where a statically linked program looks up host names |
 //! | [`fetch`], [`os`], [`signals`] | an HTTP client, calls of the operating system, signals for process 1 |
 
 // These macros panic if their output is closed or full.
@@ -25,6 +26,7 @@ pub mod limits;
 pub mod logging;
 pub mod metrics;
 pub mod os;
+pub mod resolver;
 pub mod restore;
 pub mod signals;
 
