@@ -104,11 +104,13 @@ where
     }
 }
 
-/// Looks up `host` once, and returns its first IP address.
+/// Looks up `host` once, and returns the address by which etcd compares peer URLs.
 async fn look_up(host: String) -> io::Result<IpAddr> {
     // `decode_zone` unescapes the `%25` in an IPv6 address such as `fe80::1%25eth0`.
-    let mut found = tokio::net::lookup_host((castd_tls::decode_zone(&host), 0)).await?;
-    let first = found.next().map(|address| address.ip());
+    let found = tokio::net::lookup_host((castd_tls::decode_zone(&host), 0)).await?;
+    // Go sorts as glibc does, except that private IPv6 addresses come after IPv4 (RFC 6724).
+    let is_private_v6 = |ip: &IpAddr| matches!(ip, IpAddr::V6(v6) if v6.is_unique_local());
+    let first = found.map(|address| address.ip()).min_by_key(is_private_v6);
     first.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the host has no address"))
 }
 

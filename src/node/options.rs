@@ -1,10 +1,9 @@
 //! Translates the configuration into the options of the server and its services.
 
-use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::ToSocketAddrs;
 use std::sync::Arc;
 
 use castd_common::ETCD_VERSION;
-use rustix::io::Errno;
 
 use crate::api::http::HttpOptions;
 use crate::auth::{JwtKey, Passwords, Tokens};
@@ -73,69 +72,19 @@ fn tokens(kind: &TokenKind) -> Result<Tokens, String> {
     })
 }
 
-/// Converts listen URLs to the endpoints to bind. One URL may resolve to several endpoints.
 fn endpoints(urls: &[Url]) -> Result<Vec<Endpoint>, String> {
-    let mut all = Vec::new();
-    for url in urls {
-        let endpoints = match url.socket_path() {
-            Some(path) => vec![Endpoint::Unix(path)],
-            None => tcp_endpoints(url)?,
-        };
-        for endpoint in endpoints {
-            all.push(if url.scheme().is_tls() {
-                Endpoint::Tls(Box::new(endpoint))
-            } else {
-                endpoint
-            });
-        }
-    }
-    Ok(all)
+    urls.iter().map(endpoint).collect()
 }
 
-/// Resolves the host of a listen URL, and keeps only the addresses that this machine has. For
-/// example, `localhost` may resolve to an IPv4 and an IPv6 address, but some containers have only
-/// one of the two.
-fn tcp_endpoints(url: &Url) -> Result<Vec<Endpoint>, String> {
-    let port = url.port().unwrap_or_default();
-    let failed = |reason: &str| format!("cannot listen on {}: {reason}", url.as_str());
-    let addresses = (castd_tls::decode_zone(url.host()), port)
-        .to_socket_addrs()
-        .map_err(|error| failed(&error.to_string()))?;
-    let mut addresses: Vec<_> = addresses.collect();
-    addresses.dedup();
-    if addresses.is_empty() {
-        return Err(failed("the host has no address"));
-    }
-    Ok(retain_local(addresses).into_iter().map(Endpoint::Tcp).collect())
-}
-
-/// Keeps only the addresses that belong to this machine. If no address does, keeps them all, so
-/// that the later attempt to bind them fails with a useful error.
-fn retain_local(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
-    if addresses.iter().any(is_local) {
-        addresses.retain(is_local);
-    }
-    addresses
-}
-
-/// Whether this machine has the IP address. Tests this by binding a UDP socket to the address.
-fn is_local(address: &SocketAddr) -> bool {
-    let Err(error) = UdpSocket::bind((address.ip(), 0)) else { return true };
-    let has_code = |errno: Errno| error.raw_os_error() == Some(errno.raw_os_error());
-    let is_address_missing = has_code(Errno::ADDRNOTAVAIL) || has_code(Errno::AFNOSUPPORT);
-    !is_address_missing
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn foreign_addresses_are_removed_unless_all_are_foreign() {
-        let local: SocketAddr = "127.0.0.1:2380".parse().unwrap();
-        // This address is reserved for documentation, so the test machine does not have it.
-        let foreign: SocketAddr = "192.0.2.1:2380".parse().unwrap();
-        assert_eq!(retain_local(vec![foreign, local]), [local]);
-        assert_eq!(retain_local(vec![foreign]), [foreign], "binding it must fail with its name");
-    }
+/// The endpoint to bind for a listen URL.
+fn endpoint(url: &Url) -> Result<Endpoint, String> {
+    let plain = match url.socket_path() {
+        Some(path) => Endpoint::Unix(path),
+        None => (castd_tls::decode_zone(url.host()), url.port().unwrap_or_default())
+            .to_socket_addrs()
+            .and_then(castd_tls::listen_address)
+            .map(Endpoint::Tcp)
+            .map_err(|error| format!("cannot listen on {}: {error}", url.as_str()))?,
+    };
+    Ok(if url.scheme().is_tls() { Endpoint::Tls(Box::new(plain)) } else { plain })
 }

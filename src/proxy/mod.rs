@@ -6,7 +6,7 @@ mod tcp;
 
 use std::ffi::OsString;
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 use std::process::ExitCode;
 
 use castd_client::srv;
@@ -150,23 +150,11 @@ fn with_host(address: &str) -> String {
     format!("{default_host}{address}")
 }
 
-/// Resolves `address` (`host:port`), and listens on the first resulting address that can be bound.
+/// Listens on `host:port`.
 async fn listen(address: &str) -> Result<TcpListener, Failure> {
     let found = castd_tls::look_up(&with_host(address)).await;
-    let listening = found.and_then(|addresses| bind_first(&addresses));
+    let listening = found.and_then(castd_tls::listen_address).and_then(|it| bind_tcp(it, false));
     listening.map_err(|error| Failure::new(1, format!("cannot listen on {address}: {error}")))
-}
-
-/// Listens on the first address that can be bound. Fails with the error of the last address.
-fn bind_first(addresses: &[SocketAddr]) -> io::Result<TcpListener> {
-    let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
-    for address in addresses {
-        match bind_tcp(*address, false) {
-            Ok(listener) => return Ok(listener),
-            Err(error) => last_error = error,
-        }
-    }
-    Err(last_error)
 }
 
 /// Waits for SIGINT or SIGTERM.

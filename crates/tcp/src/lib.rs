@@ -8,4 +8,4 @@ mod lookup;
 
 pub use connect::{connect_tcp, connect_to_any};
 pub use dial::{Dial, Direct};
-pub use lookup::{decode_zone, look_up};
+pub use lookup::{decode_zone, listen_address, look_up};

@@ -44,6 +44,20 @@ pub async fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
     }
 }
 
+/// Chooses the address to listen on among those of a host name. Like Go's `net.Listen`, it takes the
+/// first IPv4 address, and the first IPv6 address only if there is no IPv4 address.
+///
+/// # Errors
+/// When `found` is empty.
+pub fn listen_address(found: impl IntoIterator<Item = SocketAddr>) -> io::Result<SocketAddr> {
+    let canonical = found.into_iter().map(|mut address| {
+        address.set_ip(address.ip().to_canonical());
+        address
+    });
+    let chosen = canonical.min_by_key(SocketAddr::is_ipv6);
+    chosen.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the host has no address"))
+}
+
 /// The host of a URL as the system takes it: a URL writes `fe80::1%eth0` as `fe80::1%25eth0`.
 pub fn decode_zone(host: &str) -> String {
     match host.split_once("%25") {
@@ -119,6 +133,19 @@ mod tests {
             assert_eq!(look_up(&format!("[fe80::1{zone}]:7")).await.unwrap(), expected, "{zone}");
         }
         assert!(look_up("[fe80::1%25missing]:7").await.is_err());
+    }
+
+    #[test]
+    fn listen_address_is_the_first_of_ipv4_or_else_the_first() {
+        for (found, expected) in [
+            ("[::1]:1 127.0.0.1:1 10.0.0.5:1", "127.0.0.1:1"),
+            ("[fd00::5]:1 [::ffff:10.0.0.5]:1", "10.0.0.5:1"),
+            ("[fe80::1%2]:1 [::1]:1", "[fe80::1%2]:1"),
+        ] {
+            let found = found.split(' ').map(|address| address.parse().unwrap());
+            assert_eq!(listen_address(found).unwrap().to_string(), expected);
+        }
+        assert!(listen_address([]).is_err());
     }
 
     #[tokio::test]

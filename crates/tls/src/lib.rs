@@ -20,7 +20,9 @@ mod x509;
 
 use std::path::PathBuf;
 
-pub use castd_tcp::{Dial, Direct, connect_tcp, connect_to_any, decode_zone, look_up};
+pub use castd_tcp::{
+    Dial, Direct, connect_tcp, connect_to_any, decode_zone, listen_address, look_up,
+};
 pub use certificate::Certificate;
 pub use client::{Connector, Socket, connect, connect_with};
 pub use error::{CipherSuiteError, HandshakeFailure, LoadError};

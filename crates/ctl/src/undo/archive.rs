@@ -71,9 +71,9 @@ async fn serve_metrics(url: &str, metrics: Metrics) -> Result<(), Failure> {
     let invalid =
         || Failure::bad_arguments(format!("--listen-metrics-url {url:?} is not http://HOST:PORT"));
     let address = url.strip_prefix("http://").ok_or_else(invalid)?.trim_end_matches('/');
-    let listener = TcpListener::bind(address).await;
-    let listener =
-        listener.map_err(|error| Failure::new(1, format!("cannot listen at {url:?}: {error}")))?;
+    let failed = |error| Failure::new(1, format!("cannot listen at {url:?}: {error}"));
+    let found = castd_tls::look_up(address).await.and_then(castd_tls::listen_address);
+    let listener = TcpListener::bind(found.map_err(failed)?).await.map_err(failed)?;
     let router = Router::new().route("/metrics", get(move || std::future::ready(metrics.render())));
     tokio::spawn(axum::serve(listener, router).into_future());
     Ok(())
