@@ -34,6 +34,7 @@ impl Config {
         self.lower_to_maximums();
         self.sort_urls();
         tls::prefer_given_certificates(&mut self.tls, &mut self.notices);
+        tls::trust_generated_peers(&mut self.tls, &mut self.notices);
         self.check(has_data)
     }
 

@@ -141,7 +141,7 @@ fn cipher_suites(settings: &Settings, notices: &mut Vec<Notice>) -> Result<Ciphe
     Ok(suites)
 }
 
-/// Turns off `--auto-tls` and `--peer-auto-tls` where a certificate is configured.
+/// Turns off `--auto-tls` or `--peer-auto-tls` where a certificate is configured, as etcd does.
 pub(super) fn prefer_given_certificates(tls: &mut TlsConfig, notices: &mut Vec<Notice>) {
     for (is_auto, options, kind) in
         [(&mut tls.client_auto, &tls.client, "client"), (&mut tls.peer_auto, &tls.peer, "peer")]
@@ -150,6 +150,18 @@ pub(super) fn prefer_given_certificates(tls: &mut TlsConfig, notices: &mut Vec<N
             *is_auto = false;
             notices.push(Notice::warn(format!("ignoring {kind} auto TLS since certs given")));
         }
+    }
+}
+
+/// Turns off the verification of peers that have generated certificates, as etcd does. No CA has
+/// signed these, so the members would refuse each other.
+pub(super) fn trust_generated_peers(tls: &mut TlsConfig, notices: &mut Vec<Notice>) {
+    let peer = &mut tls.peer;
+    if tls.peer_auto && (peer.client_cert_auth || peer.trusted_ca.is_some()) {
+        peer.client_cert_auth = false;
+        peer.trusted_ca = None;
+        let text = "--peer-auto-tls verifies no peer: ignoring --peer-client-cert-auth and --peer-trusted-ca-file";
+        notices.push(Notice::warn(text.to_owned()));
     }
 }
 

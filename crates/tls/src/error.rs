@@ -51,9 +51,6 @@ pub enum LoadError {
     /// The file of trusted CAs has no usable certificate.
     #[error("{0} has no valid CA certificate in PEM format")]
     NoTrustedCa(PathBuf),
-    /// No file of trusted CAs is set, and the system has none either.
-    #[error("the system has no trusted CA certificates: set a trusted CA file")]
-    NoSystemCa,
     /// The revocation list cannot be parsed.
     #[error("{0} is no revocation list in PEM or DER format")]
     InvalidRevocationList(PathBuf),

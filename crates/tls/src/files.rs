@@ -165,7 +165,8 @@ mod tests {
     #[test]
     fn failed_reload_is_retried_without_another_change() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let results = Mutex::new([Ok(1), Err(LoadError::NoSystemCa), Ok(2)].into_iter());
+        let results =
+            Mutex::new([Ok(1), Err(LoadError::NoTrustedCa("ca".into())), Ok(2)].into_iter());
         let load = move || results.lock().next().unwrap();
         let value = Reloading::new(vec![file.path().to_owned()], load).unwrap();
         fs::write(&file, "renewed").unwrap();

@@ -87,7 +87,8 @@ impl Trust {
     }
 }
 
-/// The certificates of the file, or else of the system.
+/// Loads the trusted CAs from the file `trusted_ca`, or without that file from the system's store.
+/// An empty store is no error, but every verification then fails.
 fn load_roots(trusted_ca: Option<&Path>, memory: &MemoryFiles) -> Result<Roots, LoadError> {
     let certificates = match trusted_ca {
         // etcd ignores the labels in this file.
@@ -103,11 +104,10 @@ fn load_roots(trusted_ca: Option<&Path>, memory: &MemoryFiles) -> Result<Roots, 
             tracing::warn!(path = %path.display(), position, %error, "skipped a CA certificate");
         }
     }
-    if roots.subjects().next().is_none() {
-        return Err(match trusted_ca {
-            Some(path) => LoadError::NoTrustedCa(path.to_owned()),
-            None => LoadError::NoSystemCa,
-        });
+    if let Some(path) = trusted_ca
+        && roots.subjects().next().is_none()
+    {
+        return Err(LoadError::NoTrustedCa(path.to_owned()));
     }
     Ok(roots)
 }

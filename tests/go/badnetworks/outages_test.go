@@ -289,3 +289,19 @@ func TestSilentLinkIsClosedLongBeforeALongElectionTimeout(t *testing.T) {
 		return nil
 	})
 }
+
+func TestMembersWithGeneratedCertificatesIgnoreTheirCheckOfPeers(t *testing.T) {
+	t.Parallel()
+	for _, server := range []string{harness.Etcd(t, "3.7"), harness.Binary()} {
+		for _, flags := range [][]string{
+			{"--peer-client-cert-auth"},
+			{"--peer-cert-allowed-cn=member", "--peer-trusted-ca-file=missing"},
+			{"--peer-cert-allowed-hostname=member", "--peer-crl-file=missing"},
+		} {
+			n := harness.StartNetwork(t, server, 2, 1, append(flags, harness.PeerTLS)...)
+			_, err := n.Members[0].SingleClient(t).Put(harness.Context(t, time.Minute), "k", "v")
+			harness.Fatal(t, err)
+			n.KillAll(t)
+		}
+	}
+}
