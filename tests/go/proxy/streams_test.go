@@ -188,11 +188,12 @@ func TestQuietWatchesThatResumeAtAnOldEtcdShareAStream(t *testing.T) {
 	for n := range 50 {
 		<-c.Watch(ctx, fmt.Sprint("quiet/", n), clientv3.WithRev(2), clientv3.WithCreatedNotify())
 	}
+	harness.Equal(t, "streams", member.Metric(t, watchStreams), 1)
+	// This watch needs a second stream if its event reaches the proxy before the watcher is ready.
 	resumed := watch(t, ctx, c, clientv3.WithRev(2))
 	wantEvent(t, resumed, "missed")
 	put(t, c, "k", "new")
 	wantEvent(t, resumed, "new")
-	harness.Equal(t, "streams", member.Metric(t, watchStreams), 1)
 }
 
 func TestHealthCheckDoesNotWaitForAQuorum(t *testing.T) {

@@ -251,17 +251,26 @@ impl History {
         self.drop_read_segments();
     }
 
-    /// Adds what a catch-up has found.
+    /// Adds what a catch-up or the live watch has found.
     pub(super) fn insert(
         &mut self,
         _entry: Option<Entry>,
         revisions: Range<i64>,
         content: Content,
     ) {
-        let Range { start, end } = revisions;
-        // Cursors pass these revisions, so a restore to one of them must end the topic.
-        if matches!(content, Content::Quiet) && (start..end).contains(&self.live_next) {
-            self.live_next = end;
+        let Range { mut start, end } = revisions;
+        // A catch-up can deliver revisions that the live watch has not reached yet. `live_next` must pass
+        // them too: after their eviction they must count as a gap, and a restore below them must be noticed.
+        if (start..end).contains(&self.live_next) {
+            match content {
+                Content::Quiet => self.live_next = end,
+                Content::Events(_) => {
+                    start = start.min(self.quiet_from);
+                    self.quiet_from = end;
+                    self.live_next = end;
+                }
+                Content::End(_) => {}
+            }
         }
         let is_known =
             self.segments.range(end..).next().is_some_and(|(_, other)| other.start <= start);
@@ -276,10 +285,7 @@ impl History {
     pub(super) fn append(&mut self, entry: Option<Entry>, batch: Arc<Batch>) {
         let end = batch.last_revision() + 1;
         if end > self.live_next {
-            let start = self.quiet_from;
-            self.quiet_from = end;
-            self.live_next = end;
-            self.insert(entry, start..end, Content::Events(batch));
+            self.insert(entry, self.live_next..end, Content::Events(batch));
         }
     }
 
@@ -383,30 +389,49 @@ mod tests {
         }
     }
 
+    #[test]
+    fn event_ahead_of_the_live_watch_is_fetched_again_after_its_eviction() {
+        let pool = Pool::new(u64::MAX);
+        let mut history = History::new(10);
+        let key = Watcher::new(&mut history, 7).key;
+        history.insert(None, 7..11, Content::Events(batch(&[7, 10], &pool)));
+        assert!(matches!(history.seek(key, 8), (10, Step::Events(_))));
+        history.evict(11);
+        assert!(matches!(history.seek(key, 0), (10, Step::Gap)));
+        assert_eq!(history.live_next(), 11, "a restore to revision 9 must end the topic");
+    }
+
     proptest! {
         #[test]
         fn each_watcher_gets_each_event_once_and_then_the_log_is_empty(
             actions in prop::collection::vec((0..8, 1..5_i64, any::<prop::sample::Index>()), 0..200),
+            later_events in prop::collection::btree_set(10..200_i64, 0..80),
         ) {
             let pool = Pool::new(u64::MAX);
-            let mut events = vec![2, 3, 7];
+            // The member has all events from the start, so a catch-up can overtake the live watch.
+            let events = Vec::from_iter([2, 3, 7].into_iter().chain(later_events));
+            let mut unsent = &events[3..];
             let mut history = History::new(10);
             let mut watchers = vec![Watcher::new(&mut history, 10)];
             for (action, number, index) in actions {
-                let next = history.live_next();
-                let new = Vec::from_iter((0..number).map(|n| next + number - 1 + 2 * n));
-                let any_revision = 1 + index.index(next as usize + 5) as i64;
-                match action {
-                    0 => history.append(None, batch(&new, &pool)),
-                    1 => history.skip(new[0]..new[new.len() - 1] + number),
-                    2 => history.notify(next + number, Notification::None),
-                    3 => history.segments.retain(|end, _| end % 2 == number % 2),
-                    4 => watchers.push(Watcher::new(&mut history, any_revision)),
+                let (new, rest) = unsent.split_at(unsent.len().min(number as usize));
+                let any_revision = 1 + index.index(history.live_next() as usize + 5) as i64;
+                match (action, new.first().zip(new.last())) {
+                    (0, Some(_)) => history.append(None, batch(new, &pool)),
+                    (1, Some((first, last))) => history.skip(*first..last + 1),
+                    (2, Some((first, _))) => history.notify(first - 1, Notification::None),
+                    (3, _) => history.segments.retain(|end, _| end % 2 == number % 2),
+                    (4, _) => watchers.push(Watcher::new(&mut history, any_revision)),
                     _ => index.get_mut(&mut watchers).read(&mut history, &events, &pool),
                 }
                 if action <= 1 {
-                    events.extend(new);
+                    unsent = rest;
                 }
+                let newest = watchers.iter().filter_map(|it| it.received.last()).max();
+                prop_assert!(newest < Some(&history.live_next()));
+            }
+            for new in unsent.chunks(4) {
+                history.append(None, batch(new, &pool));
             }
             for watcher in &mut watchers {
                 (0..3 * events.len() + 5).for_each(|_| watcher.read(&mut history, &events, &pool));
