@@ -24,8 +24,22 @@ pub fn start_above(highest: i64, wanted: i64) -> i64 {
     let start = highest.saturating_add(LEAP);
     crate::errln!(
         "Warning: the start revision {wanted} is not above the source's revision {highest}, so the cluster \
-         starts at {start}. Check the clock, and give a file from 'archive restore' no second start. If \
-         clients have used an earlier restore, choose a start above the last revision of that cluster"
+         starts at {start}. Check the clock. If clients have used an earlier restore, choose a start above \
+         the last revision of that cluster. Do so for the next restore too, since this start is ahead of the clock"
     );
     start
+}
+
+/// Chooses the start revision for a snapshot file that has one already, as those of `archive restore` do.
+/// Returns the higher of the two. Warns if the file's start is kept: a second restore of the file would
+/// start at the same revision, and watchers would miss events.
+pub fn start_for_bumped_file(file_start: i64, wanted: i64) -> i64 {
+    if wanted <= file_start {
+        crate::errln!(
+            "Warning: the start revision {wanted} is not above the file's own start {file_start}, so the cluster \
+             starts there. If clients have used an earlier restore, choose a start above the last revision \
+             of that cluster"
+        );
+    }
+    file_start.max(wanted)
 }

@@ -12,7 +12,7 @@ use castd_bbolt::Database;
 use castd_common::cli::{Column, Failure, Format, Progress, Restore, human_bytes, non_empty};
 use castd_common::logging::{Json, plain_io_error as plain};
 use castd_common::os::sync_parent;
-use castd_common::restore::start_above;
+use castd_common::restore::{start_above, start_for_bumped_file};
 use castd_proto::mvccpb::KeyValue;
 use castd_storage::block_file::{BlockFiles, MayWait};
 use castd_storage::cluster::ClusterState;
@@ -240,7 +240,12 @@ fn raise_revision(
             ("--bump-revision", amount, revision.saturating_add_unsigned(amount))
         }
         wanted => {
-            let start = start_above(revision, i64::try_from(wanted).unwrap_or(i64::MAX));
+            let wanted_start = i64::try_from(wanted).unwrap_or(i64::MAX);
+            let start = if imported.store.ends_with_bump() {
+                start_for_bumped_file(revision, wanted_start)
+            } else {
+                start_above(revision, wanted_start)
+            };
             ("--start-revision", wanted, start)
         }
     };

@@ -5,6 +5,7 @@ import (
 	"maps"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"castd.test/conformance/harness"
@@ -59,9 +60,21 @@ func TestCommandsOfTheManualBringTheKeysBack(t *testing.T) {
 	f.cluster.KillAll(t)
 	f.shell.Follow(t, f.guide("The cluster is gone")...)
 	s := f.cluster.Members[0]
-	f.run("rm -r %s; castutl snapshot restore restore.db --data-dir %[1]s", s.DataDir())
-	s.Restart(t)
-	harness.Equal(t, "restore", keysAt(t, s.Client(t), 0), want)
+	var lastWrite int64
+	// The first start is from a clock that lags, or from the second in which the file was written.
+	for _, offset := range []int{-300, 1} {
+		log := f.run("rm -r %s; castutl snapshot restore restore.db --data-dir %[1]s --start-revision $(($(date +%%s) + %d))0000 2>&1", s.DataDir(), offset)
+		harness.Equal(t, "warning", strings.Contains(log, "is not above the file's own start"), offset < 0)
+		s.Restart(t)
+		harness.Equal(t, "restore", keysAt(t, s.Client(t), 0), want)
+		put, err := s.Client(t).Put(t.Context(), "later", "")
+		harness.Fatal(t, err)
+		if put.Header.Revision <= lastWrite {
+			t.Errorf("the second restore writes at revision %d, and the first wrote at %d", put.Header.Revision, lastWrite)
+		}
+		lastWrite = put.Header.Revision
+		s.Kill(t)
+	}
 }
 
 func TestArchivesOfFormat1AreRead(t *testing.T) {

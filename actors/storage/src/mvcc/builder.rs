@@ -44,6 +44,11 @@ impl Store {
         self.compact_revision = revision;
         self.intact_revision = revision;
     }
+
+    /// Whether a restore has raised the revision, and nothing was written since.
+    pub fn ends_with_bump(&self) -> bool {
+        self.index.get(b"").is_some_and(|marker| marker.revision.main == self.revision)
+    }
 }
 
 /// Converts `pair` into the record at `revision`. `previous` is the revision of the key's previous
