@@ -21,7 +21,7 @@ fails curl --cacert certs/peers/ca.pem --cert certs/clients/root.pem --key certs
 
 # A second directory with the same addresses does not take the machines over.
 mkdir ../second
-cp -a cluster.sh scripts settings docs ../second
+cp -a machines scripts settings docs ../second
 (cd ../second && fails guide 'Create the cluster' 3 && fails copy_settings && fails ctl member list && fails in_data db1.test true)
 (cd ../second && fails guide 'Begin again' 2 && ls settings)
 grep 'of another cluster' "$SCRATCH/output"
@@ -86,9 +86,8 @@ kill -HUP $prometheus
 eventually query 'count(up) == 2'
 ip link set m3 down
 eventually query 'ALERTS{alertname="CastdPeerUnreachable", alertstate="firing"}'
-sed -i '1,2s/3/4/g' cluster.sh
-# shellcheck disable=SC1091
-. ./cluster.sh
+sed -i s/3/4/g machines
+. scripts/deploy.sh
 eventually guide 'Add or replace a machine' 2
 guide 'Add or replace a machine' 3 4
 eventually guide 'Add or replace a machine' 5

@@ -43,7 +43,7 @@ scp() {
 castctl() { "$PROGRAMS/castctl" --command-timeout 30s "$@"; }
 
 # as CERTIFICATE ARGUMENT...
-as() { castctl --endpoints "https://${m1:?}:2379" --cacert certs/clients/ca.pem --cert "$1.pem" --key "$1-key.pem" "${@:2}"; }
+as() { castctl --endpoints "https://${host_of[m1]:?}:2379" --cacert certs/clients/ca.pem --cert "$1.pem" --key "$1-key.pem" "${@:2}"; }
 
 # connects CERTIFICATE HOST
 connects() { curl -fsS --cacert certs/clients/ca.pem --cert "$1.pem" --key "$1-key.pem" "https://$2:2379/version"; }
