@@ -292,7 +292,7 @@ func (s *Server) WaitReady(t testing.TB) {
 // RestartWith is like Restart, and adds flags permanently.
 func (s *Server) RestartWith(t testing.TB, flags ...string) {
 	t.Helper()
-	s.extraFlags = slices.Concat(s.extraFlags, flags)
+	s.AddFlags(flags...)
 	s.Restart(t)
 }
 
@@ -327,6 +327,9 @@ func (s *Server) WaitForExit(t testing.TB) *os.ProcessState {
 
 // SetFlags replaces the flags that the server was created with.
 func (s *Server) SetFlags(flags ...string) { s.extraFlags = flags }
+
+// AddFlags adds flags for the next start.
+func (s *Server) AddFlags(flags ...string) { s.extraFlags = slices.Concat(s.extraFlags, flags) }
 
 // SetBootstrapFlags replaces the flags that define the initial cluster.
 func (s *Server) SetBootstrapFlags(flags ...string) { s.bootstrapFlags = flags }

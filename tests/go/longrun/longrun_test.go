@@ -35,12 +35,13 @@ func (d deployment) servers() []*harness.Server {
 	return append(slices.Clone(d.voters.Members), d.replica, d.proxy)
 }
 
-// deploy starts the servers with the settings of docs/DEPLOY.md, and shorter intervals.
+// deploy starts the servers with the settings of docs/DEPLOY.md, shorter intervals, limits and audit logs.
 func deploy(t *testing.T, interval time.Duration) deployment {
 	c := harness.PrepareCluster(t, 3, "--max-learners=2", "--auto-defrag-threshold-megabytes=100",
 		"--feature-gates=InitialCorruptCheck=true,CompactHashCheck=true",
 		fmt.Sprint("--auto-compaction-retention=", interval), fmt.Sprint("--corrupt-check-time=", interval))
 	for _, voter := range c.Members {
+		addAuditLog(voter)
 		voter.LimitMemory(t, memoryLimit)
 	}
 	c.StartAll(t)
@@ -51,6 +52,7 @@ func deploy(t *testing.T, interval time.Duration) deployment {
 
 	endpoints := harness.URLs(c.Members...)
 	d.replica = c.Join(t, "--serve-as-learner")
+	addAuditLog(d.replica)
 	d.replica.LimitMemory(t, memoryLimit)
 	d.replica.UseJoin(endpoints)
 	d.replica.Launch(t)
@@ -62,8 +64,11 @@ func deploy(t *testing.T, interval time.Duration) deployment {
 		castctl role add app && castctl role grant-permission app readwrite /loadtest/ --prefix
 		castctl user add app:x && castctl user grant-role app app
 		castctl user add client --no-password && castctl user grant-role client root
+		castctl role add runaway && castctl role grant-permission runaway write /runaway
+		castctl user add runaway:x && castctl user grant-role runaway runaway
 		castctl put /kept value`)
 	c.Members[0].EnableAuth(t)
+	c.Shell(t).Run(t, setLimits)
 	return d
 }
 
@@ -125,6 +130,8 @@ func TestLongRunKeepsAllGuaranteesAndLeaksNothing(t *testing.T) {
 	load.Start(t, fmt.Sprintf(`"$LOADTEST" run "$PROFILE" --duration %.0fs --check --user app:x --endpoints %s --quota 2GiB >report &
 		trap 'kill $!' TERM; wait $! && echo 0 >status || echo $? >status`, length.Seconds(), harness.URLs(d.servers()...)))
 
+	stopRunaway := startRunaway(t, d.voters.Members[0])
+
 	processes := []*process{{name: "archiver", pid: archiver.Started.Pid}}
 	for _, s := range d.servers() {
 		processes = append(processes, &process{name: s.Name, pid: s.Pid(), dataDir: s.DataDir()})
@@ -152,6 +159,10 @@ func TestLongRunKeepsAllGuaranteesAndLeaksNothing(t *testing.T) {
 	underLoad := readState(t, d.voters.Leader(t))
 	t.Logf("%d transfers and pauses", steps)
 	checkGrowth(t, processes, length)
+	stopRunaway()
+	for _, member := range append(slices.Clone(d.voters.Members), d.replica) {
+		checkAuditLog(t, member)
+	}
 
 	harness.Eventually(t, 15*time.Minute, "the end of loadtest", func() error { return load.Try(t, "test -s status").Err() })
 	t.Log("\n" + load.Run(t, "cat report").Stdout)
