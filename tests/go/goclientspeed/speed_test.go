@@ -88,10 +88,18 @@ func (w work) run(b *testing.B, kvs []clientv3.KV, next func() (number int, ok b
 	return slices.Sorted(slices.Values(slices.Concat(latencies...)))
 }
 
-func (w work) measure(b *testing.B, server *harness.Server) {
+func totalCPU(b *testing.B, servers []*harness.Server) (sum time.Duration) {
+	for _, server := range servers {
+		sum += server.CPU(b)
+	}
+	return sum
+}
+
+// measure spreads the connections over the servers, and sums their CPU time and memory.
+func (w work) measure(b *testing.B, servers ...*harness.Server) {
 	var kvs []clientv3.KV
-	for range connections {
-		kvs = append(kvs, server.SingleClient(b))
+	for i := range connections {
+		kvs = append(kvs, servers[i%len(servers)].SingleClient(b))
 	}
 	if w.isRead {
 		var filled atomic.Int64
@@ -103,7 +111,7 @@ func (w work) measure(b *testing.B, server *harness.Server) {
 		})
 	}
 	var calls atomic.Int64
-	cpuBefore, began := server.CPU(b), time.Now()
+	cpuBefore, began := totalCPU(b, servers), time.Now()
 	latencies := w.run(b, kvs, func() (int, bool) {
 		hasRoom := w.isRead || calls.Add(1)*int64(w.valueSize) <= writtenBytesMax
 		return rand.IntN(w.keys), hasRoom && time.Since(began) < *window
@@ -111,14 +119,25 @@ func (w work) measure(b *testing.B, server *harness.Server) {
 	count, seconds := float64(len(latencies)), time.Since(began).Seconds()
 	b.ReportMetric(0, "ns/op")
 	b.ReportMetric(count/seconds, "rate")
-	b.ReportMetric(float64((server.CPU(b)-cpuBefore).Microseconds())/count, "server-CPU")
+	b.ReportMetric(float64((totalCPU(b, servers)-cpuBefore).Microseconds())/count, "server-CPU")
 	b.ReportMetric(latencies[len(latencies)*999/1000].Seconds()*1000, "p99.9")
-	b.ReportMetric(float64(server.PeakMemory(b)), "peak-RSS")
+	var peakBytes float64
+	for _, server := range servers {
+		peakBytes += float64(server.PeakMemory(b))
+	}
+	b.ReportMetric(peakBytes, "peak-RSS")
 }
 
 // BenchmarkGoClient runs each work once on a new member of CASTD_BIN, which may be etcd. Use it with -benchtime 1x.
 func BenchmarkGoClient(b *testing.B) {
 	for _, w := range works {
 		b.Run(w.name, func(b *testing.B) { w.measure(b, harness.StartAlone(b)) })
+	}
+}
+
+// BenchmarkThreeMembers runs the works with small values on a new cluster.
+func BenchmarkThreeMembers(b *testing.B) {
+	for _, w := range works[:2] {
+		b.Run(w.name, func(b *testing.B) { w.measure(b, harness.StartCluster(b, 3).Members...) })
 	}
 }
