@@ -184,19 +184,14 @@ func TestMemberThatCannotBeCalledGetsSnapshotsAndIsReported(t *testing.T) {
 	n := start(t, 1, [3]bool{true, true, true}, "--snapshot-count=5", "--snapshot-catchup-entries=2")
 	condition{toFar: harness.Path{DropsNewConnections: true}}.apply(t, n)
 	n.MakeLeader(t, n.Members[0])
-	dropped := fmt.Sprintf(`castd_peer_messages_dropped_total{Lane="bulk",To="%x"}`, n.Members[far].ID(t))
 	n.Members[far].Kill(t)
-	before := n.Members[0].Metric(t, dropped)
-	// Until then the entries wait for the member's return.
-	harness.Eventually(t, time.Minute, "the leader drops entries", func() error {
-		if put(t, n.Members[0], "key", 1); n.Members[0].Metric(t, dropped) == before {
-			return harness.ErrNotYet
-		}
-		return nil
-	})
 	for i := range 30 {
 		put(t, n.Members[0], fmt.Sprint(i), 100_000)
 	}
+	// A leader keeps its entries through a short outage of a follower, but not through its own restart.
+	n.Members[0].Stop(t)
+	n.Members[0].Restart(t)
+	n.MakeLeader(t, n.Members[0])
 	n.Members[far].Restart(t)
 	n.Members[far].WaitForSnapshot(t, time.Minute)
 	harness.Eventually(t, time.Minute, "top names the link", func() error {

@@ -13,6 +13,7 @@ import (
 
 	"castd.test/conformance/harness"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
 )
 
 const (
@@ -72,7 +73,11 @@ func sendToBoth(ours, etcd *member, s step) error {
 			return nil
 		}
 	}
-	want := etcd.send(withSortOrder(s))
+	// An added sort order makes the request larger, and the error for a too large request names its size.
+	if got.code == codes.OK {
+		s = withSortOrder(s)
+	}
+	want := etcd.send(s)
 	// Both store the hash of a compaction in the background.
 	for end := time.Now().Add(10 * time.Second); s.method == "Maintenance/HashKV" && compare(s, got, want) != nil && time.Now().Before(end); {
 		got, want = ours.send(s), etcd.send(s)

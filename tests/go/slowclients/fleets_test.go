@@ -238,7 +238,7 @@ func TestFleetsFitIntoAProxyOfEtcd(t *testing.T) {
 // The hub of a member encodes values of this size itself, and each stream can hold two of them.
 func TestFrozenWatchersOfLargeDistinctValuesFitIntoLittleMemory(t *testing.T) {
 	eachFront(t, func(t *testing.T, start func(*testing.T, int64, ...string) front) {
-		fleet{500, 2, 240_000, "distinct"}.run(t, start(t, 160<<20), rand.New(rand.NewSource(1)))
+		fleet{500, 2, 240_000, "distinct"}.run(t, start(t, harness.ShortOrFull[int64](160<<20, 128<<20)), rand.New(rand.NewSource(1)))
 	})
 }
 

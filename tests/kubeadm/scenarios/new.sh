@@ -45,7 +45,8 @@ for node in 1 2; do guide $node "$heading" 1; done
 on 2 rm -r /var/lib/etcd
 guide 1 "$heading" 2
 cp "$SCRATCH"/node{1,2}/root/restore.db
-for node in 1 2; do EDIT='1i token=first start=0' guide $node "$heading" 3; done
+start=$(date +%s)0000
+for node in 1 2; do EDIT="1i token=first start=$start" guide $node "$heading" 3; done
 on 1 test -d /var/lib/etcd/member.~1~
 guide 1 "$heading" 4
 for node in 1 2; do guide $node "$heading" 5; done
