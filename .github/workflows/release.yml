@@ -11,12 +11,12 @@ jobs:
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
-    # ci.yml explains these settings. The programs then run on Debian 12's glibc, which the image has too.
+    # ci.yml explains these settings.
     container:
       image: rust:1.100.1-bookworm
       options: --privileged --init --cgroupns host --volume /tmp --volume /var/lib/containers
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false
@@ -24,7 +24,7 @@ jobs:
       - run: .ci/run system references cargo_deb package packaged
       # `packaged` has installed Helm.
       - run: PATH=$PATH:$PWD/target/reference/helm/bin packaging/release "$GITHUB_REF_NAME" target/packages
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: release
           path: target/packages
@@ -39,10 +39,10 @@ jobs:
       GH_TOKEN: ${{ github.token }}
       GH_REPO: ${{ github.repository }}
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: release
           path: files
       - run: |
           gh release create "$GITHUB_REF_NAME" files/* --draft --verify-tag --title "castd ${GITHUB_REF_NAME#v}" \
-              --notes "See [what changes, and how to upgrade]($GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/docs/UPGRADING.md)."
+              --notes "See [what changes, and how to upgrade]($GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/CHANGELOG.md)."

@@ -25,7 +25,7 @@ mod trace;
 mod world;
 
 #[cfg(feature = "fault-injection")]
-use castd_storage::InjectedFault;
+pub use castd_storage::InjectedFault;
 pub use coverage::{Counts, Coverage};
 pub use plan::Profile;
 pub use run::{Outcome, Settings, run};
