@@ -1,4 +1,4 @@
-//! Classifies calls.
+//! Tells which limits a call counts against.
 
 use castd_common::limits::Measure;
 use castd_proto::LIMITS_KEY;

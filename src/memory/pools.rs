@@ -1,4 +1,4 @@
-//! The table of the pools. [`Pool`] states their rule, and docs/LIMITS.md shows the table to users.
+//! The table of the pools. [`Pool`] states their rule, and docs/internals/CONCURRENCY.md shows it.
 
 use std::sync::Arc;
 use std::time::Duration;

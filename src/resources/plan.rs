@@ -459,7 +459,7 @@ mod tests {
             row("unsent responses", |pools| &pools.unsent.0),
             row("old views of watchers and responses", |pools| &pools.compacted_views.pool),
         ];
-        let manual = include_str!("../../docs/LIMITS.md");
+        let manual = include_str!("../../docs/internals/CONCURRENCY.md");
         let missing: Vec<String> = rows.into_iter().filter(|row| !manual.contains(row)).collect();
         assert!(missing.is_empty(), "{}", missing.join("\n"));
     }

@@ -22,7 +22,7 @@
 //! 3. Send version 5 only to a peer that says that it reads it, because a cluster upgrades member
 //!    by member.
 //! 4. Raise the manifest's `FORMAT`, so that an older castd refuses the directory clearly. Add a
-//!    fixture to `tests/go/releaseddata/testdata`, and a row to UPGRADING.md.
+//!    fixture to `tests/go/releaseddata/testdata`, and a line to CHANGELOG.md.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
 //! A way back from mistakes, for any server with etcd's v3 API: a continuous backup, the history of keys,
-//! and a rollback. `castctl` has the commands, and `docs/ARCHIVE.md` describes the format.
+//! and a rollback. `castctl` has the commands, and `docs/internals/STORAGE.md` describes the format.
 //!
 //! An archive consists of *chains*. A chain is one unbroken history of a cluster. It has *bases*, which are
 //! full snapshots, and *segments*, which hold consecutive revisions. A *mark* is the cluster's revision

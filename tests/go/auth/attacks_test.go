@@ -19,7 +19,7 @@ import (
 const (
 	// attackMemoryMax is how much more memory an attack may cost the server.
 	attackMemoryMax = 100 << 20
-	// responseBudget is the memory that a large machine sets aside for responses: see docs/LIMITS.md.
+	// responseBudget is the memory that a large machine sets aside for responses: see docs/internals/CONCURRENCY.md.
 	responseBudget = 256 << 20
 	// attackBytes is how much each attack tries to send.
 	attackBytes = 256 << 20

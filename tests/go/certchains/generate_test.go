@@ -36,7 +36,7 @@ type chain struct {
 	tlsVersion uint16
 	// changes lists the differences from a plain valid chain.
 	changes []string
-	// mayBeRefused is set for what docs/SECURITY.md lists as refused although Go accepts it.
+	// mayBeRefused is set for what docs/SECURITY-REFERENCE.md lists as refused although Go accepts it.
 	mayBeRefused bool
 }
 

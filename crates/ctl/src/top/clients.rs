@@ -96,7 +96,8 @@ pub(super) fn sum(members: &[Member]) -> Vec<Client> {
     clients
 }
 
-/// The sum to which a member's row with this name belongs, and the row's port.
+/// Finds or adds the row of the client `name`, which `member` has reported. All connections from one
+/// host share a row, so the connection's port is returned separately.
 fn row_of<'a>(
     sums: &'a mut BTreeMap<ClientName, Client>,
     member: &Member,

@@ -1,4 +1,4 @@
-//! One `[[workload]]` of a profile. docs/LOADTEST.md describes the keys.
+//! One `[[workload]]` of a profile. docs/LOADTEST-REFERENCE.md describes the keys.
 
 use std::collections::BTreeMap;
 use std::num::{NonZeroU8, NonZeroU32};
