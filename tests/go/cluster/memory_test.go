@@ -13,10 +13,13 @@ import (
 )
 
 // memoryLimit includes the page cache.
-const memoryLimit = 400 << 20
+var memoryLimit = harness.ShortOrFull[int64](200<<20, 400<<20)
 
 // largeKeys take 1.5 or 3 times the memoryLimit.
-var largeKeys = harness.ShortOrFull(60_000, 120_000)
+var largeKeys = harness.ShortOrFull(30_000, 120_000)
+
+// diskTimeout lets a disk that other tests share write and read the store several times.
+const diskTimeout = 12 * time.Minute
 
 // A member whose store is larger than its memory serves writes, reads of all keys, watches
 // from the first revision, and a snapshot to another member at the same time.
@@ -24,7 +27,7 @@ func TestStoreLargerThanMemory(t *testing.T) {
 	c := harness.PrepareCluster(t, 1, "--snapshot-count=500", "--snapshot-catchup-entries=100")
 	c.Members[0].LimitMemory(t, memoryLimit)
 	c.StartAll(t)
-	server, ctx := c.Members[0], harness.Context(t, testTimeout)
+	server, ctx := c.Members[0], harness.Context(t, diskTimeout)
 	client := server.SingleClient(t)
 	value := string(make([]byte, 10<<10))
 	putAll(ctx, t, client, value)
@@ -58,7 +61,7 @@ func TestStoreLargerThanMemory(t *testing.T) {
 		_, err := client.MemberAddAsLearner(ctx, []string{joined.PeerURL()})
 		harness.Fatal(t, err)
 		joined.Launch(t)
-		harness.Eventually(t, 2*settle, "the new member has all keys", func() error {
+		harness.Eventually(t, diskTimeout, "the new member has all keys", func() error {
 			resp, err := kv(t, joined).Range(ctx, &pb.RangeRequest{
 				Key: []byte("large/"), RangeEnd: []byte("large0"), CountOnly: true, Serializable: true,
 			})
@@ -113,7 +116,7 @@ func readPages(ctx context.Context, client *clientv3.Client) error {
 }
 
 func watchAll(ctx context.Context, client *clientv3.Client) error {
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	events := 0
 	for resp := range client.Watch(ctx, "large/", clientv3.WithPrefix(), clientv3.WithRev(1)) {
