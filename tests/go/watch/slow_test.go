@@ -86,8 +86,10 @@ func TestStoppedReaderIsCanceledAfterCompaction(t *testing.T) {
 			if w = stopped.byID[id]; w == nil {
 				return fmt.Errorf("watch %d is not created", id)
 			}
-			if !w.canceled && len(w.events) < len(h.of(w.req)) {
-				return fmt.Errorf("watch %d has %d of %d events", id, len(w.events), len(h.of(w.req)))
+			// The watch without a start revision may have been created after the first writes.
+			want := h.of(w.req)
+			if due := len(want) - w.firstIndex(want); !w.canceled && len(w.events) < due {
+				return fmt.Errorf("watch %d has %d of %d events", id, len(w.events), due)
 			}
 			return nil
 		})
