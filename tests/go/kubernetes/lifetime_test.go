@@ -147,7 +147,7 @@ func TestKubernetesSurvivesMovesFailuresAndMistakes(t *testing.T) {
 	p.wantShop("after the definition's undelete", want)
 
 	p.underWrites(func() {
-		rows := p.run("castctl top --count 1 --view clients | grep ' m1 .*@127.0.0.1.*/registry/'")
+		rows := p.run("castctl top --count 1 --view clients | grep ' m1,m2,m3 .*@127.0.0.1.*/registry/'")
 		harness.Equal(t, "the API server's rows: "+rows, strings.Count(rows, "\n"), 1)
 	})
 
