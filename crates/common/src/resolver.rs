@@ -29,7 +29,7 @@ pub unsafe fn use_hosts_file_and_dns() {
     }
 }
 
-/// Both services, in the order that the text of `nsswitch.conf` gives them. A machine that asks DNS
+/// The hosts file and DNS, in the order that the text of `nsswitch.conf` gives them. A machine that asks DNS
 /// first may have outdated lines in `/etc/hosts`.
 #[cfg(any(test, all(target_env = "gnu", target_feature = "crt-static")))]
 fn services(nsswitch: &str) -> &'static std::ffi::CStr {

@@ -45,7 +45,7 @@ impl Store {
         self.intact_revision = revision;
     }
 
-    /// Whether a restore has raised the revision, and nothing was written since.
+    /// Whether a restore has raised the revision, and nothing was written since. The empty key marks a bump.
     pub fn ends_with_bump(&self) -> bool {
         self.index.get(b"").is_some_and(|marker| marker.revision.main == self.revision)
     }
