@@ -15,6 +15,9 @@ import (
 // In a shorter run, the caches and the raft log still grow during the second third.
 const shortestRunThatJudgesMemory = 90 * time.Minute
 
+// The archiver has about 11 MB, which go up and down by a tenth without a leak.
+const leastGrowthMB = 2
+
 var measures = []string{"MB", "descriptors", "threads", "files"}
 
 // process has the samples of one program, by measure.
@@ -70,7 +73,7 @@ func checkGrowth(t *testing.T, processes []*process, length time.Duration) {
 
 			hasGrown := after > before+10
 			if measure == "MB" {
-				hasGrown = length >= shortestRunThatJudgesMemory && after > 1.1*before
+				hasGrown = length >= shortestRunThatJudgesMemory && after > before+max(before/10, leastGrowthMB)
 			}
 			if hasGrown {
 				t.Errorf("%s: %s grew from %.1f to %.1f", p.name, measure, before, after)
