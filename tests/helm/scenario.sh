@@ -133,6 +133,8 @@ kubectl wait pdb/castd --for 'jsonpath={.status.expectedPods}=5'
 
 eventually guide Shrink 1
 guide Shrink 2
+# Until it is deleted, the pod of the removed member may restart.
+kubectl wait --for delete pod/castd-4 --timeout 2m
 touch "$SCRATCH/stop"
 wait "${writers[@]}"
 expect_members 4 1
